@@ -51,7 +51,9 @@ class Model:
     _scale: np.ndarray
     _shift: np.ndarray
     _works: tuple[step.Workspace, ...]  # one per thread
+    _single_workspace: step.Workspace  # the first one, for a thread that computes alone
     _team: Team
+    _products: int  # of one sample's forward pass
 
     def init(self, seed: int) -> np.ndarray:
         """float32[dim]: weights normal with variance 2 / inputs (He et al. 2015), biases 0.
@@ -106,12 +108,7 @@ class Model:
 
     def _threads_for(self, batch: int) -> int:
         """Threads for a step: at most one per group of 16 samples, and one alone if the step is short."""
-        products = 3 * batch * sum(layer.products for layer in self.layers)
-        return min(self._team.limit, -(-batch // LANES)) if products > SHARED_PRODUCTS else 1
-
-    @property
-    def _single_workspace(self) -> step.Workspace:
-        return self._works[0]._replace(size=1)
+        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > SHARED_PRODUCTS else 1
 
     @property
     def classes(self) -> int:
@@ -181,9 +178,9 @@ class Model:
         """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
         picked = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
         numbers = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
-        views = images.reshape(len(images), len(self._scale)), numbers, picked.view()
+        views = images.reshape(len(images), len(self._scale)), numbers, picked
         for view in views:
-            view.flags.writeable = False
+            view.setflags(write=False)
         return step.Samples(*views, self._scale, self._shift)
 
 
@@ -231,7 +228,9 @@ def build_model(
         _scale=np.tile(1 / (255 * std_by_channel), height * width).astype(np.float32),
         _shift=np.tile(-mean_by_channel / std_by_channel, height * width).astype(np.float32),
         _works=works,
+        _single_workspace=works[0]._replace(size=1),
         _team=Team(table, works),
+        _products=sum(layer.products for layer in layers),
     )
 
 
