@@ -213,8 +213,8 @@ class Lifecycle:
             return []
         effects: list[ev.Effect] = [ev.SetProgress(self._progress.fraction, self._progress.while_s(event.step_s, now))]
         if self._progress.look_is_due():
-            # Without `tell_now` the others would hear of our samples after the end of a short run.
-            effects += [ev.Evaluate(full=False), *self._membership.tell_now(self._links.up)]
+            # Without our status the others would hear of our samples after the end of a short run.
+            effects += [ev.Evaluate(full=False), *self._membership.tell_status(self._links.up)]
         return effects + (self._settle(now) if self._progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:

@@ -177,6 +177,16 @@ def test_every_message_carries_ourselves_and_fills_up_with_news(membership: Memb
     assert len(quiet.updates) == 4  # type: ignore[union-attr]
 
 
+def test_a_status_goes_without_news_of_others_where_all_are_linked(membership: Membership) -> None:
+    """Forty times a run, to every link: with the others' news that was an eighth of a short run's bytes."""
+
+    def told(*linked: bytes) -> set[int]:
+        return {len(news.updates) for _, news in sent(membership.tell_status(linked), msg.News)}  # type: ignore[union-attr]
+
+    assert told(A, B, C) == {1}
+    assert told(A, B) == {3}
+
+
 def test_a_sample_names_the_living_first(membership: Membership) -> None:
     """A newcomer needs somebody to talk to; of a large swarm it gets a random part."""
     membership.on_updates(A, (say(A, State.LEFT),), 1.0)

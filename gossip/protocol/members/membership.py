@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import math
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -254,6 +254,12 @@ class Membership:
     def tell_now(self, linked: Iterable[bytes]) -> list[Effect]:
         """Send our own record to all linked peers now instead of with the next probes."""
         return [effect for peer in linked for effect in self.on_link_up(peer)]
+
+    def tell_status(self, linked: Collection[bytes]) -> list[Effect]:
+        """As `tell_now`, but without news of others where every member is linked: then each one tells its own."""
+        if len(linked) < self.members.living or self.members.suspects:
+            return self.tell_now(linked)
+        return [Send(peer, News((self.own_update(),))) for peer in linked]
 
     # -- Merging -------------------------------------------------------------------------------------
 
