@@ -23,6 +23,7 @@ from gossip.protocol.course.shown_work import ShownWork
 from gossip.protocol.course.swarm_keys import SwarmKeys
 from gossip.protocol.course.vouching import Vouching
 from gossip.protocol.exchanging.batch_size import BatchSize
+from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACED, Pacing
@@ -57,7 +58,7 @@ class Node:
         self.partners = Partners(self.membership, rng)
         self.exchanges = Exchanges(settings.incarnation, rng.getrandbits(31), settings.bits, settings.key)
         self.credit = OfferCredit(self.membership)
-        self.pacing = Pacing(self.exchanges, settings)
+        self.pacing = Pacing(self.exchanges, settings, self._run_size)
         self.batching = BatchSize(self.membership, settings.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = Progress(
@@ -326,6 +327,9 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         return effects + self.pacing.on_steps(event, now)
+
+    def _run_size(self) -> RunSize:
+        return RunSize(1 + self.membership.members.living, self.progress.samples_total)
 
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):

@@ -180,7 +180,7 @@ class Trainer:
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
         """The steps since the last report, with what was measured of them: see `steps_done`."""
         self._steps_reported = self.steps
-        return steps_done(self, loss, step_s, step_cpu_s)
+        return steps_done(self, loss, step_s, step_cpu_s, self.batches.sampler.epoch_samples)
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Set the swarm's progress in its run, 0 to 1, and by how much it grows with each of our steps from here on.
@@ -438,9 +438,9 @@ class Batches:
         picked = self.sampler.next_batch(batch)
         images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
         # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
-        np.take(self._dataset.train_labels, picked, 0, labels, "clip")
+        self._dataset.train_labels.take(picked, 0, labels, "clip")
         if self._augmentation.is_none:
-            np.take(source, picked, 0, images, "clip")
+            source.take(picked, 0, images, "clip")
         else:
             how = self._augmentation
             augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), images)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.frequency import (
     CPU_SHARE,
@@ -124,12 +125,12 @@ def test_a_cap_makes_exchanges_small_and_lets_the_bucket_time_them() -> None:
 # -- Following the rule -------------------------------------------------------------------------------
 
 
-def pacing(exchanges: Exchanges, **settings: object) -> Pacing:
+def pacing(exchanges: Exchanges, size: RunSize | None = None, **settings: object) -> Pacing:
     chosen: dict[str, object] = {
         "every_steps": 8, "blocks": 0.25, "is_every_free": True, "are_blocks_free": True, "parameters": 10**5,
         "key": PEER, "address": "", "seeds": (), "fragments": 1, "samples_total": 10**9, **settings,
     }  # fmt: skip
-    paced = Pacing(exchanges, NodeSettings(**chosen))  # type: ignore[arg-type]
+    paced = Pacing(exchanges, NodeSettings(**chosen), lambda: size or RunSize())  # type: ignore[arg-type]
     paced.windows.ours.bytes = 1e6
     return paced
 
@@ -199,6 +200,43 @@ def test_like_data_need_little_once_models_come_together_again() -> None:
     assert 1 / 30 < paces[1] / paces[0] < 1 / 15
     run(paced, 0.03, 5, 10, distance=0.4, are_data_alike=True)
     assert paced.decision.blocks / paced.decision.every_steps > paces[0] / 2
+
+
+def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
+    """Of a node with like data, whose steps are long enough that nothing else limits its exchanges."""
+    paced = pacing(Exchanges(), size)
+    run(paced, 0.03, 5, **{"distance": 0.2, "are_data_alike": True, **done})
+    pace = paced.decision
+    return pace.every_steps / pace.blocks / (MOMENTUM_COST if pace.with_momentum else 1)
+
+
+@pytest.mark.parametrize(
+    ("size", "epoch_steps", "steps"),
+    [
+        (RunSize(4), 300, 300),
+        (RunSize(16), 300, 150),  # twice as many averagings reach everybody
+        (RunSize(4, samples=4 * 32 * 800), 300, 100),  # a short run
+        (RunSize(4), 100_000, 512),
+        (RunSize(4), 5, 27),
+        (RunSize(4), 0, 27),  # a user's own loop
+    ],
+)
+def test_with_like_data_a_model_reaches_everybody_once_an_epoch(size: RunSize, epoch_steps: int, steps: int) -> None:
+    assert steps_for_the_whole_model(size, epoch_samples=32 * epoch_steps) == pytest.approx(steps, rel=0.1)
+
+
+def test_long_epochs_are_no_reason_to_exchange_less_while_models_drift_apart() -> None:
+    assert steps_for_the_whole_model(RunSize(4), epoch_samples=10**6, distance=0.45) < 30
+    assert steps_for_the_whole_model(RunSize(4), epoch_samples=10**6, are_data_alike=False) < 30
+
+
+@pytest.mark.parametrize("limit", [{"window_bytes": 40_000.0}, {"cap_bytes_per_s": 50_000.0}])
+def test_exchanges_that_are_cut_down_send_no_more_than_like_data_need(limit: dict[str, float]) -> None:
+    """A narrow window once made exchanges smaller and far more frequent: a short run sent half of its bytes so."""
+    figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, density=0.05)
+    wanted, cut = decide(figures), decide(replace(figures, **limit))
+    assert cut.blocks < wanted.blocks
+    assert cut.blocks / cut.every_steps <= 1.05 * wanted.blocks / wanted.every_steps
 
 
 def test_who_is_always_pulled_the_same_way_exchanges_more() -> None:

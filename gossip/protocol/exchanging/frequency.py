@@ -21,9 +21,9 @@ EVERY_MIN, EVERY_MAX = 2, 512  # steps between two exchanges
 # accuracy falls for nodes that hold different classes.
 RATIO, RATIO_MAX = 20.5, 160.0
 # Share of a core that exchanges may take, begun and answered ones together. A step of the MNIST MLP takes less CPU time
-# than an exchange. So there a node offers half of the model every 80 steps, which is as rare as RATIO_MAX allows, or
-# every 40 during an alarm (pacing.py). With a quarter of a core, four nodes with three digits each end .4 point higher,
-# but on two cores they take half as much time again, and they send six times the bytes (gossip train
+# than an exchange. So with unlike data a node offers half of that model every 80 steps, which is as rare as RATIO_MAX
+# allows, or every 40 during an alarm (density.py). With a quarter of a core, four nodes with three digits each end .4
+# point higher, but on two cores they take half as much time again, and they send six times the bytes (gossip train
 # deploy/experiments/mnist-mlp.toml; analysis/bench/exchange_cost.py prints the share).
 CPU_SHARE = 0.05
 CPU_SHARE_UNLIKE = 0.15  # the same where members bring data of their own: then models drift apart between exchanges
@@ -48,7 +48,7 @@ class Measurements:
     cap_bytes_per_s: float = math.inf  # upload cap
     window_bytes: float = math.inf  # congestion window
     is_line_slow: bool = False  # the congestion window has met a queue
-    density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are alike (pacing.py)
+    density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are alike (density.py)
     cpu_share: float = CPU_SHARE  # of a core, for exchanges
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
@@ -146,7 +146,7 @@ def _within_cap(pace: Decision, figures: Measurements, pinned: int | None, pinne
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.
     half = min(int(every_s / figures.step_s / 2), math.ceil(min(every_by_cpu(figures, blocks, CPU_SHARE_MAX), RATIO)))
-    every = pinned or max(EVERY_MIN, half)
+    every = pinned or max(_fewest_steps(pace, blocks, figures), half)
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
     if pinned_blocks is not None and blocks < pinned_blocks:
         why += f"; {pinned_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
@@ -164,9 +164,14 @@ def _within_window(pace: Decision, figures: Measurements, pinned: int | None, pi
         return replace(pace, slots=slots, by_bytes=True)
     blocks = min(pace.blocks, figures.window_bytes / OPEN_MAX / figures.whole_bytes)
     often = math.ceil(min(every_by_cpu(figures, blocks, CPU_SHARE_MAX), RATIO))
-    every = pinned or max(EVERY_MIN, min(pace.every_steps, often))
+    every = pinned or max(_fewest_steps(pace, blocks, figures), min(pace.every_steps, often))
     why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a line that is full"
     return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
+
+
+def _fewest_steps(wanted: Decision, blocks: float, figures: Measurements) -> int:
+    """Between exchanges that are cut down to `blocks`. They may fill the line, unless data are alike and need less."""
+    return max(EVERY_MIN, int(wanted.every_steps * blocks / wanted.blocks) if figures.density < 1 else 0)
 
 
 def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None) -> Decision:

@@ -7,10 +7,12 @@ fixes stay as they are. Every node has a pace of its own.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
 from gossip.protocol.exchanging.congestion import CongestionWindows
+from gossip.protocol.exchanging.density import Density, RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.frequency import (
     CPU_SHARE,
@@ -41,20 +43,6 @@ from gossip.protocol.interface.events import (
 )
 from gossip.protocol.interface.messages import PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown
-
-# Share of failed blocks, and relative distance between models, above which an alarm doubles the blocks exchanged: the
-# nodes are drifting apart. Eight nodes are .25 apart; an alarm there would cost a fifth more bytes for .2 point of
-# accuracy, and with IID shards for nothing. 32 nodes are .4 apart in a short run, and end 1.2 points better with it.
-FAILED_SHARE_MAX, DISTANCE_MAX = 0.15, 0.4
-ALARM_END = 0.6  # the alarm ends when both are below this share of their limits
-
-# Where data are alike, a node exchanges ALIKE times as much as elsewhere, and less by the fourth power of the distance
-# between models once that falls: it peaks with the learning rate. Eight nodes send 40 % fewer bytes in 400 steps, and
-# 62 % fewer in 2,000, with the same accuracy to .1 point (bytes_to_accuracy.py).
-ALIKE, ALIKE_POWER, ALIKE_MIN = 0.75, 4, 0.05
-# Where exchanges keep pulling a model the same way, in a user's own loop. More helps wherever data are unlike: eight
-# nodes with Dirichlet(0.3) end .7 point higher with 22 % of the model every 2 steps than with the 10 % they choose.
-PULLED = 3.0
 
 CHANGE = 1.3  # the pace is kept until the rule asks for a change by this factor
 REASSESS_S = 1.0  # between two applications of the rule
@@ -111,7 +99,7 @@ def report_is_due(steps: int, seconds: float, every_steps: int) -> bool:
 class Pacing:
     """The pace of one node, and whether an exchange is due."""
 
-    def __init__(self, exchanges: Exchanges, settings: PaceSettings) -> None:
+    def __init__(self, exchanges: Exchanges, settings: PaceSettings, run_size: Callable[[], RunSize] = RunSize) -> None:
         self.bucket = TokenBucket(settings.upload_bytes_per_s)
         self.windows = CongestionWindows()
         self._cpu_share = CPU_SHARE_UNLIKE if settings.holds_out_own else CPU_SHARE
@@ -135,8 +123,7 @@ class Pacing:
         self._offer_bytes = self._least_bytes  # of an offer of the whole model, as measured; the answer likewise
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
-        self._has_alarm = False
-        self._farthest = 0.0  # the largest distance between models so far, at most DISTANCE_MAX
+        self._density, self._run_size = Density(), run_size
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
@@ -293,8 +280,6 @@ class Pacing:
             whole = cost * (1 + FIXED_SHARE) / (self.decision.blocks + FIXED_SHARE)
             self._cpu_per_exchange_s = _average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
-        worst = max(self._failed_share / FAILED_SHARE_MAX, done.distance / DISTANCE_MAX)
-        self._has_alarm = worst > (ALARM_END if self._has_alarm else 1.0)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         self.figures = Measurements(
             step_s=_average(self.figures.step_s, done.step_s, 0.3),
@@ -305,20 +290,11 @@ class Pacing:
             cap_bytes_per_s=self.bucket.bytes_per_s,
             window_bytes=self.windows.total_bytes,
             is_line_slow=self.windows.has_queued,
-            density=self._density(done),
+            density=self._density.after(done, self._failed_share, self._run_size()),
             cpu_share=max(self._cpu_share, CPU_SHARE_UNLIKE if done.is_pulled else 0),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
             momentum_steps_max=int(self._momentum_steps_max * (CHANGE if self.decision.with_momentum else 1)),
         )
-
-    def _density(self, done: StepsDone) -> float:
-        """How much to exchange, compared with what nodes with unlike data need."""
-        self._farthest = min(DISTANCE_MAX, max(self._farthest, done.distance))  # one strange peer tells of any distance
-        if done.are_data_alike and done.distance > 0.0:
-            return min(2.0, max(ALIKE_MIN, ALIKE * (done.distance / self._farthest) ** ALIKE_POWER))
-        if done.is_pulled:
-            return PULLED
-        return 2.0 if self._has_alarm else 1.0
 
     def _reassess(self, now: float) -> list[Effect]:
         """Applies the rule: the pace changes only if the difference is marked, the number of slots always."""
@@ -345,7 +321,7 @@ class Pacing:
             "queue_s": round(self.windows.queues.ours_s(now), 3),
             "peers_queue_s": round(self.windows.queues.theirs_typical_s(), 3),
             "failed_share": round(self._failed_share, 3),
-            "alarm": self._has_alarm,
+            "alarm": self._density.has_alarm,
         }
         return [*effects, Emit("pacing", fields)]
 

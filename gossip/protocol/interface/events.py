@@ -77,6 +77,7 @@ class StepsDone:
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
     are_data_alike: bool = False  # whether the others' data seem to be like ours
     is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do where data are unlike
+    epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
 
 
 @dataclass(frozen=True, slots=True)
