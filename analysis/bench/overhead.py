@@ -13,6 +13,7 @@ their memory is the mean (Linux only).
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
 import sys
@@ -22,12 +23,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import gossip.queue.scheduler
 from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
 from gossip.live.status import report_past
 from gossip.observe import strict_json
 from gossip.places.processes import mark_of
-from gossip.queue.scheduler import LOOK_EVERY_S, Capacity, Scheduler
+from gossip.queue.scheduler import LOOK_EVERY_S, Scheduler
 from gossip.queue.store import Job, Store
 from gossip.runs import RunFolder
 from gossip.spec import from_table, load
@@ -35,6 +37,7 @@ from gossip.web.run_state import OpenRuns
 
 NODES = 4
 LOOKS = 20
+Capacity = getattr(gossip.queue.scheduler, "Capacity", None) or gossip.queue.scheduler.Machine  # its name in 8b88276
 
 
 def cpu_s(work: Callable[[], object]) -> float:
@@ -63,17 +66,18 @@ def long_run(folder: Path, size: int) -> RunFolder:
     return run
 
 
-def status(megabytes: float) -> None:
+def status(megabytes: float) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
         run = long_run(Path(folder), int(megabytes * 1e6))
         words = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
-        process = cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True))
-        print(f"gossip status     {process:6.2f} s CPU")
-        print(f"its report alone  {cpu_s(lambda: report_past(run)):6.2f} s CPU")
-        print(f"page of the board {cpu_s(lambda: OpenRuns().look(run.path)):6.2f} s CPU")
+        return {
+            "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
+            "report_cpu_s": cpu_s(lambda: report_past(run)),
+            "page_cpu_s": cpu_s(lambda: OpenRuns().look(run.path)),
+        }
 
 
-def queue(jobs: int) -> None:
+def queue(jobs: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder, Store(Path(folder) / "queue.sqlite") as store:
 
         def start(job: Job) -> int:
@@ -86,12 +90,11 @@ def queue(jobs: int) -> None:
         for _ in range(3):  # the first one begins a job
             scheduler.look()
         idle = cpu_s(lambda: [scheduler.look() for _ in range(LOOKS)]) / LOOKS
-        print(f"nothing changes   {1e3 * idle:6.2f} ms CPU a look, {idle / LOOK_EVERY_S:.2%} of a core")
         store.set_priority(jobs, 1)
-        print(f"a job has changed {1e3 * cpu_s(scheduler.look):6.2f} ms CPU")
+        return {"idle_core_share": idle / LOOK_EVERY_S, "changed_cpu_s": cpu_s(scheduler.look)}
 
 
-def nodes(count: int) -> None:
+def nodes(count: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "demo.toml").write_text(SPEC, encoding="utf-8")
         launcher = Launcher(load(Path(folder) / "demo.toml"), nodes=count, run_dir=Path(folder) / "run")
@@ -106,8 +109,7 @@ def nodes(count: int) -> None:
             for name in launcher.children:
                 launcher.kill(name)
             launcher.end_all()
-        print(f"{len(pids)} of {count} nodes ready after {seconds:.1f} s")
-        print(f"memory of a node {resident:.0f} MB, {own:.0f} of its own")
+        return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
 
 
 def memory_mb(pid: int) -> tuple[float, float]:
@@ -123,13 +125,15 @@ def main() -> None:
     parser.add_argument("--megabytes", type=float, default=100.0)
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--nodes", type=int, default=40)
+    parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.what == "status":
-        status(options.megabytes)
+        found = status(options.megabytes)
     elif options.what == "queue":
-        queue(options.jobs)
+        found = queue(options.jobs)
     else:
-        nodes(options.nodes)
+        found = nodes(options.nodes)
+    print(json.dumps(found) if options.json else "\n".join(f"{name:16} {value:.4g}" for name, value in found.items()))
 
 
 if __name__ == "__main__":
