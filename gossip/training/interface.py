@@ -108,13 +108,11 @@ class AnyTrainer(Protocol):
         """The same without copying: later steps and exchanges change the arrays, block by block."""
 
 
-def steps_done(
-    trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: float, epoch_samples: int = 0
-) -> ev.StepsDone:
-    """A trainer's report, with the arguments as StepsDone has them. The first three are of the steps since the last."""
+def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
+    """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     recent = trainer.replica.mixer.statistics()
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     distance, pull = recent.relative_distance_recent, trainer.replica.mixer.pull
     likeness = trainer.are_data_alike, pull is not None and pull.is_steady
-    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, distance, *likeness, epoch_samples)
+    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, distance, *likeness)

@@ -41,6 +41,13 @@ def are_labels_alike(own: np.ndarray, held_out: np.ndarray) -> bool:
     return bool(np.abs(shares[0] - shares[1]).sum() / 2 <= min(LABELS_APART + chance, LABELS_APART_MAX))
 
 
+def entropy(labels: np.ndarray) -> float:
+    """Of labels, uint16[n], in nats: the cross-entropy of the best model that does not look at the samples."""
+    counts = np.bincount(labels)
+    shares = counts[counts > 0] / labels.size
+    return float(-np.sum(shares * np.log(shares)))
+
+
 class SteadyPull:
     """Remembers where exchanges usually move each block, in a sixteenth of the model's size."""
 

@@ -33,7 +33,7 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.frozen import Frozen
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
-from gossip.training.likeness import SteadyPull, are_labels_alike
+from gossip.training.likeness import SteadyPull, are_labels_alike, entropy
 from gossip.training.optimizer import Optimizer
 from gossip.training.replica import Replica
 from gossip.training.running_variances import RunningVariances
@@ -180,7 +180,8 @@ class Trainer:
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
         """The steps since the last report, with what was measured of them: see `steps_done`."""
         self._steps_reported = self.steps
-        return steps_done(self, loss, step_s, step_cpu_s, self.batches.sampler.epoch_samples)
+        done = steps_done(self, loss, step_s, step_cpu_s)
+        return replace(done, epoch_samples=self.batches.sampler.epoch_samples, guess_loss=self._guess_loss)
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Set the swarm's progress in its run, 0 to 1, and by how much it grows with each of our steps from here on.
@@ -273,6 +274,7 @@ class Trainer:
         self._probe_labels = np.ascontiguousarray(labels[::stride][:PROBE_SAMPLES])
         own = self._probe_labels if self._own_labels is None else self._own_labels
         self.are_data_alike = not self._dataset.is_own and are_labels_alike(own, self._probe_labels)
+        self._guess_loss = entropy(self._probe_labels)
         self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:

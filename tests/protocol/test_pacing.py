@@ -20,7 +20,7 @@ from gossip.protocol.exchanging.frequency import (
     decide,
 )
 from gossip.protocol.exchanging.momentum import ALWAYS
-from gossip.protocol.exchanging.pacing import Pacing, first_period
+from gossip.protocol.exchanging.pacing import COST_KNOWN_FROM, Pacing, first_period
 from gossip.protocol.interface.events import Emit, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
 from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.protocol.node import NodeSettings
@@ -205,7 +205,7 @@ def test_like_data_need_little_once_models_come_together_again() -> None:
 def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
     """Of a node with like data, whose steps are long enough that nothing else limits its exchanges."""
     paced = pacing(Exchanges(), size)
-    run(paced, 0.03, 5, **{"distance": 0.2, "are_data_alike": True, **done})
+    run(paced, 0.03, 5, **{"distance": 0.2, "are_data_alike": True, "guess_loss": 100.0, **done})
     pace = paced.decision
     return pace.every_steps / pace.blocks / (MOMENTUM_COST if pace.with_momentum else 1)
 
@@ -223,6 +223,24 @@ def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
 )
 def test_with_like_data_a_model_reaches_everybody_once_an_epoch(size: RunSize, epoch_steps: int, steps: int) -> None:
     assert steps_for_the_whole_model(size, epoch_samples=32 * epoch_steps) == pytest.approx(steps, rel=0.1)
+
+
+@pytest.mark.parametrize(("guess_loss", "steps"), [(0.0, 27), (2.0, 27), (4.0, 27), (8.0, 109), (30.0, 470)])
+def test_the_more_is_left_to_learn_the_more_is_exchanged(guess_loss: float, steps: int) -> None:
+    """The loss is 1 here. On CIFAR-10 it stays at half of a guess's, and once an epoch cost 3 points."""
+    found = steps_for_the_whole_model(RunSize(4), epoch_samples=15_000, guess_loss=guess_loss)
+    assert found == pytest.approx(steps, rel=0.1)
+
+
+def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
+    """A second is a thousand short steps, with an exchange after every other one."""
+    exchanges = Exchanges()
+    paced = pacing(exchanges)
+    run(paced, 0.001, 0.02)
+    assert paced.decision.every_steps == 2
+    exchanges.answered = COST_KNOWN_FROM
+    run(paced, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * COST_KNOWN_FROM)
+    assert paced.decision.every_steps == 80
 
 
 def test_long_epochs_are_no_reason_to_exchange_less_while_models_drift_apart() -> None:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gossip.kernels.blocks import BLOCK
-from gossip.training.likeness import SteadyPull, are_labels_alike
+from gossip.training.likeness import SteadyPull, are_labels_alike, entropy
 from gossip.training.mixer import Mixer
 
 
@@ -65,3 +65,10 @@ def test_a_head_start_is_not_taken_for_unlike_data():
         before = noise
         assert number != 24 or pull.value > 0.07
     assert pull.are_data_alike
+
+
+def test_a_guess_is_easy_where_one_class_is_nearly_all() -> None:
+    """So a low loss does not pass for a task that is learnt."""
+    assert entropy(np.arange(10, dtype=np.uint16)) == pytest.approx(np.log(10))
+    assert entropy(np.array([0] * 99 + [5], np.uint16)) == pytest.approx(0.056, abs=0.001)
+    assert entropy(np.zeros(0, np.uint16)) == 0.0

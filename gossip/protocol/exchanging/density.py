@@ -1,7 +1,7 @@
 """Decides how much a node exchanges per step, as a factor on what nodes with unlike data need (frequency.RATIO).
 
-It goes by what the node knows of the others' data, and by how far apart the models are. What an exchange costs, in
-time or bytes, is left to frequency.py.
+It goes by what the node knows of the others' data, by how far apart the models are, and by how much is left to learn.
+What an exchange costs, in time or bytes, is left to frequency.py.
 """
 
 from __future__ import annotations
@@ -21,6 +21,11 @@ ALARM_END = 0.6  # the alarm ends when both are below this share of their limits
 # Where data are alike, a node exchanges ALIKE times as much as elsewhere, and less by the fourth power of the distance
 # between models once that falls: it peaks with the learning rate.
 ALIKE, ALIKE_POWER, ALIKE_MIN = 0.75, 4, 0.04
+# The noise in gradients, which exchanges average out, falls with the loss. Below this share of a guess's loss the
+# density falls with its square. Above it there is nothing to save: four nodes on CIFAR-10, whose loss stays
+# above it, end 3 points lower with an exchange of the model once an epoch.
+LEARNT_BELOW = 0.25
+LOSS_STEPS = 50  # over which the loss is averaged
 SPREADS_MIN = 8  # how often what a node has learnt should reach everybody in a run, however few epochs that has
 # Where exchanges keep pulling a model the same way, in a user's own loop. More helps wherever data are unlike: eight
 # nodes with Dirichlet(0.3) end .7 point higher with 22 % of the model every 2 steps than with the 10 % they choose.
@@ -41,6 +46,13 @@ class Density:
     def __init__(self) -> None:
         self.has_alarm = False
         self._farthest = 0.0  # the largest distance between models so far, at most DISTANCE_MAX
+        self._loss, self._steps = 0.0, 0  # the recent mean; the trainer's steps at its last report
+
+    def on_steps(self, done: StepsDone) -> None:
+        """Takes every report of the trainer."""
+        weight = min(1.0, max(0, done.steps - self._steps) / LOSS_STEPS) if self._steps else 1.0
+        self._loss += weight * (done.loss - self._loss)
+        self._steps = done.steps
 
     def after(self, done: StepsDone, failed_share: float, run: RunSize) -> float:
         """Returns the density after a report of the trainer. failed_share: of the blocks in recent offers."""
@@ -49,19 +61,22 @@ class Density:
         self._farthest = min(DISTANCE_MAX, max(self._farthest, done.distance))  # one strange peer tells of any distance
         if done.are_data_alike:
             nearness = (done.distance / self._farthest) ** ALIKE_POWER if done.distance > 0.0 else 1.0
-            enough = math.inf if self.has_alarm else _enough(done, run)
+            enough = math.inf if self.has_alarm else max(self._by_loss(done), _once_an_epoch(done, run))
             return max(ALIKE_MIN, min(2.0, ALIKE * nearness, enough))
         if done.is_pulled:
             return PULLED
         return 2.0 if self.has_alarm else 1.0
 
+    def _by_loss(self, done: StepsDone) -> float:
+        """The density that the noise in gradients asks for; infinite where a guess's loss is unknown."""
+        return ALIKE * (self._loss / done.guess_loss / LEARNT_BELOW) ** 2 if done.guess_loss > 0.0 else math.inf
 
-def _enough(done: StepsDone, run: RunSize) -> float:
+
+def _once_an_epoch(done: StepsDone, run: RunSize) -> float:
     """The density at which what a node has learnt reaches everybody once an epoch; infinite where epochs are unknown.
 
-    With like data, others add little to a node's model until it meets its own samples again. To reach n members takes
-    log2(n) averagings of the whole model, of which a node begins half. Four nodes with a quarter of MNIST each end at
-    98.1 % with and without this limit, and send a fifth of the bytes with it.
+    However low its loss, a node needs the others so as not to learn its own samples by heart. To reach n members takes
+    log2(n) averagings of the whole model, of which a node begins half.
     """
     if not done.epoch_samples or not done.samples:
         return math.inf

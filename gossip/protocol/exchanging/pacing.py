@@ -46,6 +46,7 @@ from gossip.protocol.interface.wire_events import LinkDown
 
 CHANGE = 1.3  # the pace is kept until the rule asks for a change by this factor
 REASSESS_S = 1.0  # between two applications of the rule
+COST_KNOWN_FROM = 6  # exchanges; then the rule is applied at once
 REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's clock counts by its reports
 QUEUED_S = 0.1  # delay in our own line from which on chunks of the data set wait (RFC 6817)
 LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
@@ -144,7 +145,8 @@ class Pacing:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
-        if done.step_s <= 0 or now < self._reassess_at:
+        self._density.on_steps(done)
+        if done.step_s <= 0 or (now < self._reassess_at and not self._is_first_cost_known()):
             return []
         self._reassess_at = now + REASSESS_S
         self._measure(done, now)
@@ -272,6 +274,11 @@ class Pacing:
         size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
         cut_to = (OPEN_MAX * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
         self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, cut_to)
+
+    def _is_first_cost_known(self) -> bool:
+        """Have enough exchanges ended by now to tell for the first time what one costs?"""
+        ended = self._exchanges.completed + self._exchanges.answered
+        return self._cpu_before is not None and self._cpu_before[1] < COST_KNOWN_FROM <= ended
 
     def _measure(self, done: StepsDone, now: float) -> None:
         ended = self._exchanges.completed + self._exchanges.answered

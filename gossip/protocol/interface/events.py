@@ -78,6 +78,7 @@ class StepsDone:
     are_data_alike: bool = False  # whether the others' data seem to be like ours
     is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do where data are unlike
     epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
+    guess_loss: float = 0.0  # the loss of a guess by how frequent each class is; 0 where that is not known
 
 
 @dataclass(frozen=True, slots=True)
