@@ -34,6 +34,10 @@ from gossip.training.mixer import MixStatistics
 # of a node that leaves is all of one step.
 COPIED_BYTES_MAX = 256 << 20
 WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
+_ANSWERS = (
+    ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
+    ev.DonorsCompared, ev.Evaluated, ev.WorkReady, ev.CheckpointSaved, ev.CheckpointFailed,
+)  # fmt: skip
 
 
 class Where(enum.Enum):
@@ -250,17 +254,4 @@ class EffectStages:
 
 def ends_here(value: Any) -> bool:
     """Whether a stage's value is an input that answers the effect: the chain is over, even if stages are left."""
-    return isinstance(
-        value,
-        ev.OfferReady
-        | ev.AnswerReady
-        | ev.Mixed
-        | ev.PayloadUnreadable
-        | ev.FragmentReady
-        | ev.FragmentLoaded
-        | ev.DonorsCompared
-        | ev.Evaluated
-        | ev.WorkReady
-        | ev.CheckpointSaved
-        | ev.CheckpointFailed,
-    )
+    return isinstance(value, _ANSWERS)

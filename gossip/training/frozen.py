@@ -39,9 +39,12 @@ class Frozen:
         """How many numbers are in blocks that may be offered."""
         return int(np.count_nonzero(~self.blocks)) * BLOCK
 
-    @contextlib.contextmanager
-    def held(self, *vectors: NDArray[np.float32]) -> Iterator[None]:
+    def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
         """On leaving the context, restore the frozen numbers in blocks that are exchanged."""
+        return self._held(vectors) if self._beside.size else contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _held(self, vectors: tuple[NDArray[np.float32], ...]) -> Iterator[None]:
         kept = [vector[self._beside] for vector in vectors]
         yield
         for vector, numbers in zip(vectors, kept, strict=True):

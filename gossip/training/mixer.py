@@ -160,7 +160,8 @@ class Mixer:
         codes, checks = np.empty(count, np.uint8), np.empty(count, np.uint16)
         symbols = np.empty(count * BLOCK, np.uint8)
         exchange.encode(x, self.ranges, bits, blocks, codes, checks, symbols)
-        codes[np.isin(blocks, unreadable)] = ASKS_FOR_VALUES
+        if unreadable.size:
+            codes[np.isin(blocks, unreadable)] = ASKS_FOR_VALUES
         self._in_flight[blocks] += 1
         self._offers += 1
         return Offer(blocks, codes, checks, symbols, self._quantised_momentum(momentum, blocks), bits)
@@ -192,7 +193,7 @@ class Mixer:
                 np.zeros(n, np.bool_) if unmoved is None else unmoved, levels, codes, failed,
             )  # fmt: skip
             by = displacement(offer.range_codes, offer.bits, 1)
-            share = self._follow(x, peer, offer.blocks, by, levels, ranges_before)
+            share = self._follow(x, _move(peer, offer.blocks, levels, by, sums[-1]), ranges_before)
         self._answers += 1
         self._on_moved(offer.blocks, by, levels, failed)
         own, momentum_mixed = None, 0
@@ -237,7 +238,7 @@ class Mixer:
                 blocks, range_codes, levels, answer.range_codes, answer.failed,
             )  # fmt: skip
             by = displacement(range_codes, offered.bits, -1)
-            share = self._follow(x, peer, blocks, by, levels, ranges_before)
+            share = self._follow(x, _move(peer, blocks, levels, by, sums[-1]), ranges_before)
         self._applied += 1
         self._on_moved(blocks, by, levels, answer.failed)
         asked, taken, failed = range_codes == ASKS_FOR_VALUES, np.zeros(0, np.int64), answer.failed.copy()
@@ -254,27 +255,23 @@ class Mixer:
         statistics = self._record(blocks, failed, momentum_mixed, sums[0] - taken.size, *sums[1:])
         return replace(statistics, taken=tuple(blocks[taken].tolist()))
 
-    def _follow(
-        self, x: np.ndarray, peer: bytes, blocks: np.ndarray, by: np.ndarray, levels: np.ndarray, ranges: np.ndarray
-    ) -> float:
+    def _follow(self, x: np.ndarray, move: Move, ranges: np.ndarray) -> float:
         """A peer has moved x: take back what it is not trusted with. Returns the share of its move that is left.
 
-        by, float32[n], times levels, int8[n * BLOCK], is how it moved the blocks; levels that are left are written
-        there. ranges: of the blocks before.
+        The move's levels become those that are left. ranges: of its blocks before.
         """
         if self.trust is None:
             return 1.0
-        rows = levels.reshape(-1, BLOCK)
-        move = Move(peer, blocks, rows * by[:, None])
-        share = self.trust.share_of(move)
+        share, levels, blocks = self.trust.share_of(move), move.levels, move.blocks
+        has_moved = move.length > 0.0
         if share < 1.0:
             move.take_from(x, self.ref)
-            rows *= self._draw.random(rows.shape, np.float32) < share * share  # some coordinates move in full
-            move = Move(peer, blocks, rows * by[:, None])
+            levels *= self._draw.random(levels.shape, np.float32) < share * share  # some coordinates move in full
             move.add_to(x, self.ref)
+            has_moved = bool(levels.any())
         self.variances.widen(x)
-        if share > 0.0 and rows.any() and not self.trust.accepts(move, x, self.ref):
-            rows[:] = share = 0
+        if has_moved and not self.trust.accepts(move, x, self.ref):
+            levels[:] = share = 0
         if share < 1.0:  # else the next move could be so much longer
             self.ranges[blocks] = ranges + np.float32(share) * (self.ranges[blocks] - ranges)
         return share
@@ -436,7 +433,7 @@ def warm_up() -> None:
     momentum = np.ones(BLOCK, np.float32)
     trust = Trust()
     trust.on_slope(x, 1.0)
-    trust.share_of(Move(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.float32)))
+    trust.share_of(_move(b"", np.zeros(1, np.int32), np.ones(BLOCK, np.int8), np.ones(1, np.float32), 1.0))
     for averaged in (momentum, SecondMoments(momentum)):
         offer = i.offer(x, 1.0, skip_in_flight=True, momentum=averaged)
         assert offer is not None
@@ -445,6 +442,11 @@ def warm_up() -> None:
     fragment = i.fragment(x, x, 0)
     assert fragment is not None
     j.load_fragment(y, y, fragment)
+
+
+def _move(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray, squares: float) -> Move:
+    """levels: int8[n * BLOCK], not copied. squares: the sum of the squares of what the move has added."""
+    return Move(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
 
 
 def _highest(score: np.ndarray, count: int) -> np.ndarray:

@@ -29,15 +29,20 @@ class RunningVariances:
         )
         self._before = self._added = np.zeros(0, np.float32)
 
-    @contextlib.contextmanager
-    def widened(self, x: Vector) -> Iterator[None]:
+    def widened(self, x: Vector) -> contextlib.AbstractContextManager[None]:
         """Inside the context an exchange moves x. On leaving it, x has the variances that belong to its new means."""
+        return self._widened(x) if self._means.size else contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _widened(self, x: Vector) -> Iterator[None]:
         self._before, self._added = x[self._means], np.zeros(self._means.size, np.float32)
         yield
         self.widen(x)
 
     def widen(self, x: Vector) -> None:
         """The same at once, within the context: as often as x has moved."""
+        if not self._means.size:
+            return
         added = np.square(x[self._means] - self._before)
         x[self._variances] += added - self._added
         self._added = added

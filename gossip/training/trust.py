@@ -22,16 +22,16 @@ to the length that is allowed, and that is all.
 from __future__ import annotations
 
 import math
-import statistics
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.moves import WATCHED_EVERY, follow_way, products
+from gossip.kernels.moves import WATCHED_EVERY, approach, judge, products
 
 LONGEST = 3.0  # times as long as usual; of honest moves, few outside the first steps are 1.5 times as long
 WORSE, SLIGHT = 1.05, 0.005  # a move is taken back that multiplies the loss by more, and adds more on top
@@ -63,24 +63,26 @@ WATCHED_MAX = 512  # blocks in which a peer's usual move is kept: 64 kB
 WAY_RECENT, COSINE_RECENT = 0.3, 0.1  # weight of a peer's newest move in its usual one, and in its cosines
 CHECKED_FIRST, CHECKED_EVERY = 4, 6  # a suspected peer's moves that get a fresh gradient, which costs a step each
 ELDERS, GONE_AFTER = 13, 100  # peers that others are compared with; moves by others until one no longer counts
+USUAL_FOR = 8  # moves by all until what is usual is found anew: that costs more than to judge one
 NEW_AFTER, NEW_FOR = 200, 3  # moves by all until a peer that turns up is new; its moves that are tried then
 PEERS_MAX = 256  # that are remembered
 
 Vector = NDArray[np.float32]
 
 
-@dataclass(frozen=True, slots=True)
-class Move:
-    """What an exchange with a peer adds to blocks, int32[n]: change, float32[n, BLOCK]."""
+class Move(NamedTuple):
+    """What an exchange with a peer adds to blocks, int32[n]: levels, int8[n, BLOCK], times by, float32[n]."""
 
     peer: bytes
     blocks: NDArray[np.int32]
-    change: NDArray[np.float32]
+    levels: NDArray[np.int8]
+    by: NDArray[np.float32]
+    length: float  # root mean square over the coordinates, as the peer wanted the move
 
     @property
-    def length(self) -> float:
-        """Root mean square over the coordinates."""
-        return math.sqrt(float(np.vdot(self.change, self.change)) / max(1, self.change.size))
+    def change(self) -> NDArray[np.float32]:
+        """float32[n, BLOCK]."""
+        return self.levels * self.by[:, None]
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
@@ -130,14 +132,35 @@ class _Peer:
 
     def on_move(self, move: Move, slope: NDArray[np.float32]) -> None:
         """slope: float32[all blocks, BLOCK]."""
-        effect, squares = products(slope, move.blocks, move.change)
-        self.moves += 1
-        self.effect, self.variance = _smoothed(self.effect, self.variance, effect, max(RECENT, 1 / self.moves))
-        self.uphill.add(effect, squares)
         stride = -(-len(slope) // WATCHED_MAX)
         if self.way is None:
             self.way = np.zeros_like(slope[::stride, ::WATCHED_EVERY])
-        self.insistence.add(*follow_way(self.way, stride, WAY_RECENT, move.blocks, move.change))
+        effect, squares, again, both = judge(slope, self.way, stride, WAY_RECENT, move.blocks, move.levels, move.by)
+        self.moves += 1
+        self.effect, self.variance = _smoothed(self.effect, self.variance, effect, max(RECENT, 1 / self.moves))
+        self.uphill.add(effect, squares)
+        self.insistence.add(again, both)
+
+
+@dataclass(frozen=True, slots=True)
+class _Usual:
+    """What the peers that we have known longest do; None where too few of them are known."""
+
+    insistence: float | None = None  # of the lowest third: a node may have more bad neighbours than the swarm has
+    effect: float | None = None  # the median, as are the next two
+    variance: float = 0.0
+    uphill: float = 0.0
+
+    @classmethod
+    def of(cls, elders: list[_Peer]) -> _Usual:
+        known = sorted([each.insistence.value for each in elders if each.insistence.count])
+        insistence = known[len(known) // 3] if len(known) >= COMPARED else None
+        uphill = _median([each.uphill.value for each in elders])
+        judged = [each for each in elders if each.moves >= JUDGED_FROM]
+        if len(judged) < COMPARED:
+            return cls(insistence, uphill=uphill)
+        effect, variance = _median([each.effect for each in judged]), _median([each.variance for each in judged])
+        return cls(insistence, effect, variance, uphill)
 
 
 class Trust:
@@ -151,8 +174,9 @@ class Trust:
         self._common_loss, self._common_gradient = common_loss, common_gradient
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
         self._elders: list[_Peer] = []
+        self._usual = _Usual()
         self._moves = 0  # of all peers
-        self._slope: Vector | None = None  # gradient on the common samples, over their loss
+        self._slope: Vector | None = None  # float32[blocks, BLOCK]: gradient on the common samples, over their loss
         self._since_step: deque[Move] = deque(maxlen=KEPT)
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # of our batches
@@ -177,18 +201,16 @@ class Trust:
         if not math.isfinite(loss):
             return
         if self._slope is None:
-            self._slope = np.zeros_like(gradient)
-        self._slope += np.float32(0.25) * (gradient / np.float32(max(loss, 1e-6)) - self._slope)
+            self._slope = np.zeros_like(gradient).reshape(-1, BLOCK)
+        approach(self._slope.ravel(), gradient, 1 / max(loss, 1e-6), 0.25)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """The loss of our next batch is known. Returns whether moves since the last one were taken back for it."""
-        moves = list(self._since_step)
+        is_usual = loss - self._own_loss <= JUMP * self._own_variance**0.5 or self._steps < JUMP_FROM
+        harmful = not is_usual and [move for move in reversed(self._since_step) if self._harms(move, vectors)]
         self._since_step.clear()
-        is_usual = loss - self._own_loss <= JUMP * math.sqrt(self._own_variance)
-        if not is_usual and self._steps >= JUMP_FROM:
-            harmful = [move for move in reversed(moves) if self._harms(move, vectors)]
-            if harmful:
-                return True
+        if harmful:
+            return True
         self._steps += 1
         weight = max(OWN_RECENT, 1 / self._steps)
         self._own_loss, self._own_variance = _smoothed(self._own_loss, self._own_variance, loss, weight)
@@ -207,13 +229,13 @@ class Trust:
             return 0.0 if known.ignored else self._trust_in(known)
         peer = self._met(move.peer)
         before, peer.length = peer.length, length
-        usual = statistics.median_low(each.length for each in self._elders)
+        usual = _median([each.length for each in self._elders])
         if len(self._peers) == 1:
             usual = before
         peer.is_suspect = length > LONGEST * usual or peer.strikes > 0 or peer.on_trial > 0
         peer.on_trial = max(0, peer.on_trial - 1)
         if self._slope is not None:
-            peer.on_move(move, self._slope.reshape(-1, BLOCK))
+            peer.on_move(move, self._slope)
         if peer.ignored:
             peer.ignored -= 1
             return 0.0
@@ -221,21 +243,27 @@ class Trust:
             return 1.0
         if self._common_loss is None:
             return min(1.0, LONGEST * usual / length)
+        if not (self._insists(peer) or self._harm_of(peer)):
+            return 1.0
         is_due = peer.checked.count < CHECKED_FIRST or peer.moves % CHECKED_EVERY == 0
-        if is_due and self._common_gradient is not None and (self._insists(peer) or self._harm_of(peer)):
+        if is_due and self._common_gradient is not None:
             self.checks += 1
-            peer.checked.add(*products(self._common_gradient().reshape(-1, BLOCK), move.blocks, move.change))
+            peer.checked.add(*products(self._common_gradient().reshape(-1, BLOCK), move.blocks, move.levels, move.by))
         return self._trust_in(peer)
 
     def _met(self, key: bytes) -> _Peer:
         """The peer that moves us now."""
-        if key not in self._peers:
+        peer = self._peers.get(key)
+        is_due = peer is None or self._moves % USUAL_FOR == 0
+        if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].moved_at)]
-            self._peers[key] = _Peer(on_trial=NEW_FOR if self._moves >= NEW_AFTER else 0)
-        self._moves = self._peers[key].moved_at = self._moves + 1
-        self._elders = [each for each in self._peers.values() if each.moved_at > self._moves - GONE_AFTER][:ELDERS]
-        return self._peers[key]
+            peer = self._peers[key] = _Peer(on_trial=NEW_FOR if self._moves >= NEW_AFTER else 0)
+        self._moves = peer.moved_at = self._moves + 1
+        if is_due:
+            self._elders = [each for each in self._peers.values() if each.moved_at > self._moves - GONE_AFTER][:ELDERS]
+            self._usual = _Usual.of(self._elders)
+        return peer
 
     def accepts(self, move: Move, *vectors: Vector) -> bool:
         """Whether a move, which is made, may stay. If not, it is taken back."""
@@ -270,33 +298,32 @@ class Trust:
         trust = 1.0 - self._harm_of(peer)
         if not peer.checked.count or not (insists := self._insists(peer)):
             return trust
-        usual = max(HELPS, statistics.median_low(each.uphill.value for each in self._elders))
+        usual = max(HELPS, self._usual.uphill)
         return min(trust, 1.0 - insists * _between(peer.checked.value - usual, *UNHELPFUL))
 
     def _insists(self, peer: _Peer) -> float:
-        """0 to 1. It is compared with the lowest third: a node may have more bad neighbours than the swarm has."""
-        known = sorted(each.insistence.value for each in self._elders if each.insistence.count)
-        if peer.moves < INSISTS_FROM or len(known) < COMPARED:
+        """0 to 1, by how much its moves repeat themselves."""
+        usual = self._usual.insistence
+        if peer.moves < INSISTS_FROM or usual is None:
             return 0.0
-        usual = known[len(known) // 3]
         return _between(peer.insistence.value - max(usual, UNLIKE * usual), *INSISTS)
 
     def _harm_of(self, peer: _Peer) -> float:
         """0 to 1, by the usual effect of its moves on the loss."""
-        if peer.moves < JUDGED_FROM or peer.effect <= 0.0:
+        if peer.moves < JUDGED_FROM or peer.effect <= 0.0 or self._usual.effect is None:
             return 0.0
-        judged = [each for each in self._elders if each.moves >= JUDGED_FROM]
-        if len(judged) < COMPARED:
-            return 0.0
-        usual = max(0.0, statistics.median_low(each.effect for each in judged))
-        variance = statistics.median_low(each.variance for each in judged)
-        error = math.sqrt(variance / min(peer.moves, 1 / RECENT))
-        return _between((peer.effect - usual) / max(error, 1e-12), HARMFUL, HOSTILE)
+        error = math.sqrt(self._usual.variance / min(peer.moves, 1 / RECENT))
+        return _between((peer.effect - max(0.0, self._usual.effect)) / max(error, 1e-12), HARMFUL, HOSTILE)
+
+
+def _median(values: list[float]) -> float:
+    """The lower one, of at least one value."""
+    return sorted(values)[(len(values) - 1) // 2]
 
 
 def _between(value: float, low: float, high: float) -> float:
     """0 up to `low`, 1 from `high` on."""
-    return min(1.0, max(0.0, (value - low) / (high - low)))
+    return 0.0 if value <= low else min(1.0, (value - low) / (high - low))
 
 
 def _smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:

@@ -18,6 +18,13 @@ HONEST = tuple(f"honest {number}".encode() for number in range(5))
 BAD = b"bad"
 
 
+def move_of(peer: bytes, change: np.ndarray) -> Move:
+    """Of the first blocks. change: float32[n, BLOCK], which is rounded to levels."""
+    by = (np.abs(change).max(axis=1) / 127).astype(np.float32)
+    levels = np.rint(change / by[:, None]).astype(np.int8)
+    return Move(peer, np.arange(len(by), dtype=np.int32), levels, by, float(np.sqrt(np.mean(change**2))))
+
+
 @dataclass
 class Bowl:
     """A loss that is lowest at 0: 1 + |x|^2, of a model that begins at a distance of 1."""
@@ -36,12 +43,12 @@ class Bowl:
         """Noise of this length over the whole model, and `way` times x."""
         noise = self.draw.normal(size=self.x.size).astype(np.float32)
         change = noise * np.float32(length / np.linalg.norm(noise)) + np.float32(way) * self.x
-        return Move(peer, np.arange(BLOCKS, dtype=np.int32), change.reshape(BLOCKS, BLOCK))
+        return move_of(peer, change.reshape(BLOCKS, BLOCK))
 
     def let(self, move: Move) -> float:
         """Make a move as a mixer does, but for rounding; the share of it that is left."""
         share = self.trust.share_of(move)
-        kept = Move(move.peer, move.blocks, np.float32(share) * move.change)
+        kept = move._replace(by=np.float32(share) * move.by)
         kept.add_to(self.x)
         return share if share and self.trust.accepts(kept, self.x) else 0.0
 
@@ -119,7 +126,7 @@ def test_the_answer_says_what_was_left_of_a_move() -> None:
     mixers = [Mixer(model) for model in models]
     mixers[1].trust = Trust()
     for peer in HONEST:
-        mixers[1].trust.share_of(Move(peer, np.arange(1, dtype=np.int32), np.full((1, BLOCK), 1e-4, np.float32)))
+        mixers[1].trust.share_of(move_of(peer, np.full((1, BLOCK), 1e-4, np.float32)))
     total, gap = models[0] + models[1], np.linalg.norm(models[0] - models[1])
     models[0] += np.float32(0.01)
     total += np.float32(0.01)
