@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from gossip.protocol.exchanging.offer_credit import AT_ONCE, SHARE_MAX, OfferCredit
+from gossip.protocol.exchanging.offer_credit import AT_ONCE, LARGE, SHARE_MAX, OfferCredit
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
@@ -13,8 +13,11 @@ ME, *PEERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c", b"d", b"e", b"f
 SECONDS, EVERY = 400, 40  # steps between two offers of an honest peer to us
 
 
-def answered(steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float]) -> Counter[bytes]:
-    """Offers that are answered. Everybody tells its steps once a second; offers come at random moments."""
+def answered(steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float], large: bytes = b"") -> Counter[bytes]:
+    """Offers that are answered. Everybody tells its steps once a second; offers come at random moments.
+
+    large: the peer whose offers are twenty times as large as the others'.
+    """
     table, rng = Membership(ME, "m:1", random.Random(1)), random.Random(2)
     credit, found = OfferCredit(table), Counter[bytes]()
     for second in range(1, SECONDS + 1):
@@ -23,7 +26,7 @@ def answered(steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float])
             table.on_updates(peer, (Update(peer, "", 0, State.ALIVE, status),), float(second))
             for _ in range(speed):
                 for _ in range(int(offers_per_step[peer] + rng.random())):
-                    found[peer] += credit.covers(peer)
+                    found[peer] += credit.covers(peer, 80_000 if peer == large else 4_000)
     return found
 
 
@@ -43,6 +46,20 @@ def test_two_that_flood_us_get_little_more_than_their_share() -> None:
     fair = SECONDS * 20 / EVERY
     assert found[PEERS[0]] < 1.5 * SHARE_MAX * fair + AT_ONCE < 0.5 * SECONDS * 20 * 0.5
     assert found[PEERS[3]] > 0.8 * fair
+
+
+def test_offers_of_the_whole_model_count_by_their_size() -> None:
+    """Counted one by one, they moved twenty times as much of our model as an honest peer did."""
+    found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 0.25}, large=PEERS[0])
+    fair = SECONDS * 20 / EVERY
+    assert found[PEERS[0]] < 1.5 * SHARE_MAX * LARGE * fair / 20 + AT_ONCE + 0.25 * 20 * 10  # ten seconds to know all
+    assert found[PEERS[3]] > 0.8 * fair
+
+
+def test_a_slow_machine_may_make_its_offers_rare_and_large() -> None:
+    rates = dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 1 / EVERY / 20}
+    found = answered(dict.fromkeys(PEERS, 200), rates, large=PEERS[0])
+    assert found[PEERS[0]] > 0.7 * SECONDS * 200 * rates[PEERS[0]]
 
 
 def test_in_a_small_swarm_nobody_is_refused() -> None:

@@ -1,7 +1,8 @@
 """How many of a peer's offers are answered: little more than its fair share, however many it sends.
 
 Each offer moves our model, so whoever sent most would decide what everybody learns. Fair is what the median peer sends
-for each step that it makes: fast nodes may send more. Offers beyond that are refused as if we were busy.
+for each step that it makes: fast nodes may send more. Offers beyond that are refused as if we were busy. An offer that
+is much larger than usual counts as several, since it moves as much more of the model.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from gossip.protocol.members.membership import Membership
 # flood the others cost 21 points with Dirichlet(0.3), with 1.5 they cost 6. Honest members are hardly ever refused, not
 # even one that is ten times as fast as another.
 SHARE_MAX = 1.5
+LARGE = 2.0  # times the usual size still count as one offer: an alarm doubles it
 AT_ONCE = 8.0  # offers that nobody has to earn: steps become known a second late, and partners are drawn at random
 COMPARED = 4  # peers that must be known before anybody is refused
 KNOWN_FROM = 50  # steps of a peer until it counts as known
@@ -26,8 +28,9 @@ PEERS_MAX = 256
 @dataclass(slots=True)
 class _Peer:
     step: int  # its last known one
-    steps: float = 0.0  # and offers, both of about the last REMEMBERED steps
+    steps: float = 0.0  # and offers, and their bytes: all of about the last REMEMBERED steps
     offers: float = 0.0
+    size: float = 0.0
     credit: float = AT_ONCE
 
 
@@ -38,8 +41,8 @@ class OfferCredit:
         self._membership = membership
         self._peers: OrderedDict[bytes, _Peer] = OrderedDict()
 
-    def covers(self, key: bytes) -> bool:
-        """Takes an offer of this peer into account. Returns whether to answer it."""
+    def covers(self, key: bytes, size: int = 1) -> bool:
+        """Takes an offer of this peer, of `size` bytes, into account. Returns whether to answer it."""
         member = self._membership.members.get(key)
         if member is None:
             return True
@@ -48,14 +51,16 @@ class OfferCredit:
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
         made, peer.step = max(0, member.status.step - peer.step), member.status.step
-        peer.steps, peer.offers = peer.steps + made, peer.offers + 1
+        peer.steps, peer.offers, peer.size = peer.steps + made, peer.offers + 1, peer.size + size
         if peer.steps > REMEMBERED:
-            peer.steps, peer.offers = peer.steps / 2, peer.offers / 2
-        known = [each.offers / each.steps for each in self._peers.values() if each.steps >= KNOWN_FROM]
+            peer.steps, peer.offers, peer.size = peer.steps / 2, peer.offers / 2, peer.size / 2
+        known = [each for each in self._peers.values() if each.steps >= KNOWN_FROM]
         if len(known) < COMPARED:
             return True
-        peer.credit = min(AT_ONCE, peer.credit + SHARE_MAX * statistics.median_low(known) * made)
+        per_step = statistics.median_low([each.offers / each.steps for each in known])
+        peer.credit = min(AT_ONCE, peer.credit + SHARE_MAX * per_step * made)
         if peer.credit < 1.0:
             return False
-        peer.credit -= 1.0
+        usual = statistics.median_low([each.size / each.offers for each in known])
+        peer.credit -= max(1.0, size / (LARGE * max(1.0, usual)))  # into debt: rare, large offers are honest ones too
         return True
