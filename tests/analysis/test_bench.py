@@ -15,7 +15,7 @@ SCRIPTS = (
     *("trainer.py", "learning.py", "busy_neighbour.py", "compile.py", "freezing.py", "presets.py", "simulator.py"),
     *("codec.py", "large.py", "live.py", "bytes_to_accuracy.py", "exchange_cost.py", "upload_cap.py"),
     *("first_exchange.py", "home_lines.py", "large_directory.py", "../volunteers.py"),
-    *("pairs.py", "step_profile.py", "fresh_demo.py", "overhead.py"),
+    *("pairs.py", "step_profile.py", "fresh_demo.py", "overhead.py", "flood.py", "bad_member.py"),
     *("../baselines/compare.py", "../compare_methods.py", "../bytes_to_accuracy.py", "../ideas.py", "../scale_law.py"),
     *("../convergence.py", "../traffic.py", "../compare_runs.py", "../speedup.py", "../frontier.py", "../record.py"),
     *("../contact_sheet.py", "../donor_comparison.py", "../exchange_convergence.py", "../attacks.py"),
