@@ -1,8 +1,9 @@
 """What does a member that floods a node cost that node's training, and how soon is it cut off?
 
 A node trains on a core of its own, with one honest peer. Calm and flooded periods take turns; each flood begins with a
-new key, and comes back whenever it is cut off. A row has the node's steps per second of the flood over those of the
-calm periods before and after it. All runs on loopback, between processes that this script starts. Needs two cores.
+new key and address, and comes back whenever it is cut off. A row has the node's steps per second of the flood over
+those of the calm periods before and after it. All runs on loopback, between processes that this script starts. Needs
+Linux and two cores.
 
     python analysis/bench/flood.py [--json] [--kinds junk payloads parts links keys] [--seconds 20]
 """
@@ -58,9 +59,9 @@ def rows(kinds: list[str], seconds: float, folder: Path, stack: contextlib.ExitS
     others.start("peer", *PACED, *GOSSIP, "node", "--join", ticket, "--shard", "1", *own)
     wait_until(lambda: any(status["exchanges"] for status in events_of(node, "status")), "an exchange")
     after = calm(node)
-    for kind in kinds:
+    for number, kind in enumerate(kinds, 2):
         before, began = after, time.time()
-        others.start(kind, *FLOODER, ticket, kind, str(seconds)).wait()
+        others.start(kind, *FLOODER, ticket, kind, str(seconds), f"127.0.0.{number}").wait()
         came = min(event["t"] for event in events_of(node, "link_up", began))
         flooded = steps_per_s(node, came - 1, time.time())
         cut = [event["t"] - came for event in events_of(node, "peer_cut_off", began)]

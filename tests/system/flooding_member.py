@@ -1,4 +1,4 @@
-"""Somebody with a ticket who floods the member that it names: flooding_member.py TICKET KIND SECONDS.
+"""Somebody with a ticket who floods the member that it names: flooding_member.py TICKET KIND SECONDS [SOURCE].
 
 Follows no rules but ZeroMQ's, and comes back whenever it is cut off. Prints a line of JSON: how often it connected and
 was welcomed, and how many bytes it handed to ZeroMQ.
@@ -24,14 +24,16 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX
 FRAME, BODY, PARTS = os.urandom(CONTROL_BYTES_MAX), os.urandom(BODY_BYTES_MAX), [b"x"] * 10_000
 
 
-def flood(ticket_text: str, kind: str, seconds: float) -> dict[str, int]:
+def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict[str, int]:
     """junk: frames of 64 KiB that cannot be read. payloads: exchanges of 1 MiB that cannot. parts: 10,000 a message.
 
     links: nothing but new links of one key. keys: the same, each with a key of its own.
+    source: the address on loopback to come from.
     """
     ticket = parse_ticket(ticket_text)
     address, listener = ticket.seeds[0]
     assert address.startswith("127.0.0.1:"), f"{address}: expected a node that a test has started on loopback"
+    address = f"{source}:0;{address}" if source else address
     end, keys = time.monotonic() + seconds, KeyPair.new()
     told = {"links": 0, "welcomes": 0, "bytes": 0}
     with zmq.Context() as context:
@@ -72,4 +74,4 @@ def message_of(kind: str, welcome: Welcome) -> list[bytes]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(flood(sys.argv[1], sys.argv[2], float(sys.argv[3]))))
+    print(json.dumps(flood(sys.argv[1], sys.argv[2], float(sys.argv[3]), *sys.argv[4:5])))
