@@ -2,8 +2,8 @@
 
 Whatever is dropped, refused or unreadable is charged with the CPU time that it costs, to the sender's key and to its
 address. A key that has wasted more than healthy peers ever do is cut off, and refused for a time that doubles with each
-repetition. An address that has wasted too much gets no new links for some seconds, and for longer if it goes on.
-Those that are open stay, since other keys may share the address.
+repetition. An address that has wasted too much gets no new links for some seconds. Those that are open stay, since
+other keys may share the address.
 
 Knows keys, addresses and seconds, no sockets.
 """
@@ -22,14 +22,12 @@ LINK_S = 2e-3  # and a new connection, with the answer to its first message
 # 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive: 0.1 s.
 KEY_S_MAX, KEY_SHARE = 0.25, 0.01
 KEY_LINK_S = 5e-3  # a new link, to its key: 50 at once, then two a second. Healthy peers open two a minute.
-# The same for an address: 250 links at once, then ten a second. A hundred nodes that start together behind one address
-# open about a hundred links to the node that they join, within the first minute.
-ADDRESS_S_MAX, ADDRESS_SHARE = 0.5, 0.02
+# The same for an address: 250 links at once, then five a second. A hundred nodes that start together behind one address
+# open about a hundred links to the node that they join, within the first minute. To close an
+# address for longer each time was tried: a crowd of 500 then took seven minutes to get in.
+ADDRESS_S_MAX, ADDRESS_SHARE = 0.5, 0.01
 REFUSED_S = 5e-3  # a connection with a refused key, to its address
-# How long an address gets no new links once it owes too much. That doubles if it owes too much again within as long,
-# up to the maximum; and meanwhile nothing is forgiven, or a flood would go on with ten links a second.
-CLOSED_S, CLOSED_MAX_S = 10.0, 80.0
-REOPENED = 0.9  # of what is allowed an address owes when it is opened again: enough is left for 25 links
+CLOSED_S = 10.0  # how long an address gets no new links once it owes too much
 REFUSED_FIRST_S, REFUSED_MAX_S = 60.0, 3600.0  # how long a key is refused: doubles each time, up to the maximum
 REMEMBERED_MAX = 4_096  # keys, and addresses
 
@@ -53,20 +51,16 @@ class _Debts:
     def add(self, debtor: Hashable, seconds: float, now: float) -> None:
         """Charge a debtor. It never owes more than twice what is allowed, so that an end is in sight."""
         owed = min(2 * self._seconds_max, self._owes(debtor, now) + seconds)
-        _, since = self._owed.pop(debtor, (0.0, now))
-        self._owed[debtor] = owed, max(now, since)
+        self._owed.pop(debtor, None)
+        self._owed[debtor] = owed, now
         _forget_oldest(self._owed)
-
-    def forgive_from(self, debtor: Hashable, moment: float, now: float) -> None:
-        """Forgive nothing until `moment`, but for enough that the debtor can begin again then."""
-        self._owed[debtor] = min(self._owes(debtor, now), REOPENED * self._seconds_max), moment
 
     def is_over(self, debtor: Hashable, now: float) -> bool:
         return self._owes(debtor, now) > self._seconds_max
 
     def _owes(self, debtor: Hashable, now: float) -> float:
         seconds, since = self._owed.get(debtor, (0.0, now))
-        return max(0.0, seconds - max(0.0, now - since) * self._share)
+        return max(0.0, seconds - (now - since) * self._share)
 
 
 @dataclass(slots=True)
@@ -99,19 +93,13 @@ class FloodGuard:
         self._bills: defaultdict[bytes, _Bill] = defaultdict(_Bill)  # by key, since the last `judge`
         self._network_of: dict[bytes, str] = {}  # by key: where its last link came from
         self._refused: dict[bytes, _Refused] = {}
-        self._closed: dict[str, _Refused] = {}  # addresses that get no new links, or got none a moment ago
+        self._closed: dict[str, float] = {}  # until when each address gets no new links
 
     def allows_link(self, host: str, now: float) -> bool:
         """Charge an address, an IP, for a new connection. False: it is to be closed at once."""
         network = network_of(host)
-        before = self._closed.get(network)
-        if before is not None and now < before.until:
-            return False
         if self._addresses.is_over(network, now):
-            is_repeated = before is not None and now < before.until + before.seconds
-            seconds = min(CLOSED_MAX_S, 2 * before.seconds) if before and is_repeated else CLOSED_S
-            self._closed[network] = _Refused(now + seconds, seconds)
-            self._addresses.forgive_from(network, now + seconds, now)
+            self._closed[network] = now + CLOSED_S
             _forget_oldest(self._closed)
             return False
         self._addresses.add(network, LINK_S, now)
@@ -119,8 +107,8 @@ class FloodGuard:
 
     def closed(self, now: float) -> list[str]:
         """The addresses, as `network_of` writes them, that get no new links now."""
-        self._closed = {network: last for network, last in self._closed.items() if now < last.until + last.seconds}
-        return [network for network, last in self._closed.items() if now < last.until]
+        self._closed = {network: until for network, until in self._closed.items() if now < until}
+        return list(self._closed)
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int, parts: int = 1) -> None:
         """A message of `peer` led to nothing. code: why."""

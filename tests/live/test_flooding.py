@@ -99,7 +99,7 @@ def test_a_key_that_opens_one_link_after_the_other_is_cut() -> None:
 
 
 def test_new_keys_do_not_help_an_address() -> None:
-    """After a burst it gets a few links, ever more rarely. Other addresses notice nothing."""
+    """After a burst, links are accepted as slowly as their costs are forgiven. Other addresses notice nothing."""
     guard, accepted = FloodGuard(), 0
     for number in range(60_000):
         now = number / 1_000
@@ -107,19 +107,23 @@ def test_new_keys_do_not_help_an_address() -> None:
             assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
         assert not guard.judge(now)
-    assert accepted <= flooding.ADDRESS_S_MAX / flooding.LINK_S + 60
+    burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_SHARE / flooding.LINK_S
+    assert accepted <= burst + 60 * per_s + 2
     assert guard.allows_link("192.0.2.2", 60.0)
-    assert guard.closed(60.0) == [HOST] and not guard.closed(60.0 + flooding.CLOSED_MAX_S)
-    assert guard.allows_link(HOST, 60.0 + flooding.CLOSED_MAX_S)
 
 
-def test_a_crowd_behind_one_address_gets_in_by_and_by() -> None:
-    """Three hundred nodes start at once, and those that are turned away try again every few seconds."""
-    guard, waiting, now = FloodGuard(), 300, 0.0
-    while waiting:
-        waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting))
-        now += 3.0
-    assert now < 60.0
+def test_a_crowd_behind_one_address_gets_in_though_offers_of_its_members_are_refused() -> None:
+    """Five hundred start at once, and try again every few seconds. Each second, thirty offers meet a busy node."""
+    guard, waiting, now = FloodGuard(), 500, 0.0
+    keys = [bytes([number]) * 32 for number in range(30)]
+    assert all(guard.may_enter(key, HOST, now) for key in keys)
+    while waiting and now < 180.0:
+        waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting if now % 3 == 0 else 0))
+        for key in keys:
+            guard.on_useless(key, "UNWANTED", 26_000)
+        assert not guard.judge(now)
+        now += 1.0
+    assert not waiting
 
 
 def test_tables_are_bounded() -> None:
