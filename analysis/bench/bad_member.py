@@ -1,7 +1,7 @@
 """Does a live run with a bad member end as its simulation does? Four honest processes and a bad one, on loopback.
 
-They train an MLP on MNIST. The swarm is paused until all five are there. The simulation has the same experiment, and
-steps and exchanges that take no longer than these. A figure is the mean accuracy of the honest members' own models.
+They train an MLP on MNIST. The swarm is paused until all five are there. The simulation has the same experiment, steps
+of 2 ms and messages of 1 ms. A figure is the mean accuracy of the honest members' own models.
 
     python analysis/bench/bad_member.py [--json] [--attacks none random flip labels] [--samples 320000]
 """
@@ -27,6 +27,7 @@ HOLD = (sys.executable, str(Path(__file__).with_name("hold.py")))
 NOT_LIVE = ("flood", "donor")  # the first is the simulator's own; the second needs newcomers
 HONEST, NOBODY = 4, "none"
 STEP_S, DELAY_S = 0.002, 0.001  # of five processes on two cores
+PATIENCE_S = 600.0
 JOIN = "gossip node --join "
 
 
@@ -51,10 +52,10 @@ def live(spec: Path, attack: str, folder: Path) -> float:
         person.start("last", *(() if attack == NOBODY else (*BAD, attack)), *join, *own(HONEST))
         wait_until(lambda: all(told(person, number, "paused") for number in range(HONEST + 1)), "the others")
         person.gossip("resume", "--run", "n0")
-        for process in honest:
-            process.wait()
-        ends = [told(person, number, "finished") for number in range(HONEST)]
-        return statistics.fmean(end[-1].get("accuracy", 0.0) if end else 0.0 for end in ends)
+        for number, process in enumerate(honest):
+            if process.wait(PATIENCE_S):
+                raise SystemExit(f"{attack}: an honest node has failed\n{person.output(f'n{number}')}")
+        return statistics.fmean(told(person, number, "finished")[-1]["accuracy"] for number in range(HONEST))
 
 
 def simulated(spec: Path, attack: str, folder: Path) -> float:

@@ -2,7 +2,8 @@
 
 The script is given --json. Each commit runs its own version of it; one that has none runs ours with its package. Both
 use this Python and its libraries, and compile their kernels before the first round. Printed are the medians of the
-figures named by --keys, and ours over theirs; --by names the keys that say which row a figure is of.
+figures named by --keys, and ours over theirs; --by names the keys that say which row a figure is of. Relative paths
+among the script's arguments begin in each commit's own files.
 
     python analysis/bench/pairs.py 8b88276 --rounds 3 --keys events_per_s --by nodes -- bench/simulator.py --nodes 300
 """

@@ -284,7 +284,8 @@ class Node:
             # averaging them. So the node with the lower key refuses the other's offer.
             is_ours_first = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (is_ours_first and peer in self.exchanges.open_partners())
-            is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer, len(body))
+            own_size = self.pacing.offer_bytes
+            is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer, len(body), own_size)
             able, is_alike = self.life.is_trained, self._has_like_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, able, is_busy, is_alike)
         if header.kind == msg.PayloadKind.ANSWER:

@@ -322,8 +322,8 @@ def _median(values: list[float]) -> float:
 
 
 def _between(value: float, low: float, high: float) -> float:
-    """0 up to `low`, 1 from `high` on."""
-    return 0.0 if value <= low else min(1.0, (value - low) / (high - low))
+    """0 up to `low` and for NaN, 1 from `high` on."""
+    return min(1.0, (value - low) / (high - low)) if value > low else 0.0
 
 
 def _smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:

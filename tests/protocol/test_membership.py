@@ -185,6 +185,10 @@ def test_a_status_goes_without_news_of_others_where_all_are_linked(membership: M
 
     assert told(A, B, C) == {1}
     assert told(A, B) == {3}
+    assert told(A, B, b"stranger" * 4) == {3, 4}
+    for key in (A, B):  # behind NAT, so that they have no link with each other
+        membership.on_updates(key, (Update(key, "", 1, State.ALIVE, Status(sequence=2)),), 1.0)
+    assert told(A, B, C) == {3}
 
 
 def test_a_sample_names_the_living_first(membership: Membership) -> None:

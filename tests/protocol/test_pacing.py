@@ -257,6 +257,14 @@ def test_exchanges_that_are_cut_down_send_no_more_than_like_data_need(limit: dic
     assert cut.blocks / cut.every_steps <= 1.05 * wanted.blocks / wanted.every_steps
 
 
+def test_long_steps_under_a_cap_begin_no_more_exchanges_than_like_data_need() -> None:
+    paced = pacing(Exchanges(), RunSize(4), upload_bytes_per_s=12_500.0)
+    run(paced, 0.25, 10, distance=0.2, are_data_alike=True, guess_loss=100.0, epoch_samples=10**6)
+    pace = paced.decision
+    assert pace.by_bytes
+    assert max(1, paced._exchanges_in_a_period()) * pace.blocks / pace.every_steps < 1 / 400
+
+
 def test_who_is_always_pulled_the_same_way_exchanges_more() -> None:
     paced = pacing(Exchanges())
     run(paced, 0.03, 5, distance=0.2)

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from gossip.protocol.exchanging.frequency import RATIO
 from gossip.protocol.interface.events import StepsDone
 
-# Share of failed blocks, and relative distance between models, above which an alarm doubles the blocks exchanged: the
-# nodes are drifting apart. Eight nodes are .25 apart; an alarm there would cost a fifth more bytes for .2 point of
-# accuracy, and with IID shards for nothing. 32 nodes are .4 apart in a short run, and end 1.2 points better with it.
+# Share of failed blocks, and relative distance between models, above which the nodes are drifting apart. An alarm then
+# doubles the blocks exchanged; with like data, it ends the saving by a low loss. Eight nodes are .25 apart; an alarm
+# there would cost a fifth more bytes for .2 point of accuracy, and with IID shards for nothing. 32 nodes are .4 apart
+# in a short run, and end 1.2 points better with it.
 FAILED_SHARE_MAX, DISTANCE_MAX = 0.15, 0.4
 ALARM_END = 0.6  # the alarm ends when both are below this share of their limits
 
@@ -26,7 +27,7 @@ ALIKE, ALIKE_POWER, ALIKE_MIN = 0.75, 4, 0.04
 # above it, end 3 points lower with an exchange of the model once an epoch.
 LEARNT_BELOW = 0.25
 LOSS_STEPS = 50  # over which the loss is averaged
-SPREADS_MIN = 8  # how often what a node has learnt should reach everybody in a run, however few epochs that has
+SPREADS_MIN = 8  # how often what a node has learnt should reach everybody, at least, within `train.samples`
 # Where exchanges keep pulling a model the same way, in a user's own loop. More helps wherever data are unlike: eight
 # nodes with Dirichlet(0.3) end .7 point higher with 22 % of the model every 2 steps than with the 10 % they choose.
 PULLED = 3.0

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from gossip.protocol.members.membership import Membership
 
 # Times as many offers as the median peer, for each step. With 3, five of sixteen members that train on wrong labels and
-# flood the others cost 21 points with Dirichlet(0.3), with 1.5 they cost 6. Honest members are hardly ever refused, not
-# even one that is ten times as fast as another.
+# flood the others cost 21 points with Dirichlet(0.3), with 1.5 they cost 6. Where speeds are ten times apart, up to 7 %
+# of an honest member's offers are refused.
 SHARE_MAX = 1.5
-LARGE = 2.0  # times the usual size still count as one offer: an alarm doubles it
+LARGE = 2.0  # times the usual size still count as one offer; or that of our own, where most peers have slow lines
 AT_ONCE = 8.0  # offers that nobody has to earn: steps become known a second late, and partners are drawn at random
 COMPARED = 4  # peers that must be known before anybody is refused
 KNOWN_FROM = 50  # steps of a peer until it counts as known
@@ -41,8 +41,8 @@ class OfferCredit:
         self._membership = membership
         self._peers: OrderedDict[bytes, _Peer] = OrderedDict()
 
-    def covers(self, key: bytes, size: int = 1) -> bool:
-        """Takes an offer of this peer, of `size` bytes, into account. Returns whether to answer it."""
+    def covers(self, key: bytes, size: int = 1, own_size: float = 1.0) -> bool:
+        """Counts an offer of this peer. Returns whether to answer it. Sizes are in bytes: its own, and that of ours."""
         member = self._membership.members.get(key)
         if member is None:
             return True
@@ -62,5 +62,5 @@ class OfferCredit:
         if peer.credit < 1.0:
             return False
         usual = statistics.median_low([each.size / each.offers for each in known])
-        peer.credit -= max(1.0, size / (LARGE * max(1.0, usual)))  # into debt: rare, large offers are honest ones too
+        peer.credit -= max(1.0, size / (LARGE * max(1.0, usual, own_size)))  # into debt: rare ones may be large
         return True

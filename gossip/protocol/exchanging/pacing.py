@@ -139,6 +139,11 @@ class Pacing:
         """Time between two exchanges, by their number of steps."""
         return self.decision.every_steps * self.figures.step_s
 
+    @property
+    def offer_bytes(self) -> float:
+        """About the size of our own offers."""
+        return self.decision.blocks * self._offer_bytes * self._momentum_cost
+
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_steps(self, done: StepsDone, now: float) -> list[Effect]:
@@ -253,7 +258,7 @@ class Pacing:
         pace, figures = self.decision, self.figures
         if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
             return 1.0
-        by_share = pace.every_steps / RATIO / pace.blocks
+        by_share = min(1.0, figures.density) * pace.every_steps / RATIO / pace.blocks
         return min(by_share, pace.every_steps / max(1e-9, every_by_cpu(figures, pace.blocks, CPU_SHARE_MAX)))
 
     @property

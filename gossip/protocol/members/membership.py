@@ -256,8 +256,14 @@ class Membership:
         return [effect for peer in linked for effect in self.on_link_up(peer)]
 
     def tell_status(self, linked: Collection[bytes]) -> list[Effect]:
-        """As `tell_now`, but without news of others where every member is linked: then each one tells its own."""
+        """As `tell_now`, but without news of others where all can tell each other their own.
+
+        That is taken to be so if we are linked with every member, and at most one of them cannot be dialed.
+        """
         if len(linked) < self.members.living or self.members.suspects:
+            return self.tell_now(linked)
+        others = self.alive()
+        if any(member.key not in linked for member in others) or sum(not member.address for member in others) > 1:
             return self.tell_now(linked)
         return [Send(peer, News((self.own_update(),))) for peer in linked]
 
