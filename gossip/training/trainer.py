@@ -119,7 +119,8 @@ class Trainer:
         self._own_labels = own
         self._choose_probe()
         self._common = None if dataset.is_own else _spread(dataset, self.batches.sampler)
-        self.trust = Trust() if dataset.is_own else Trust(self._common_loss, self._common_gradient)
+        running = [span for both in variances_of(model) for span in both]
+        self.trust = Trust() if dataset.is_own else Trust(self._common_loss, self._common_gradient, running)
         self.replica.mixer.trust = self.trust
         self._slopes = 0
 

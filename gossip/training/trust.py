@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -50,6 +50,9 @@ COMPARED, GROSS = 4, (1.5, 1.0)
 # the worst pair reached 3.2 with like data, and .5 with Dirichlet(0.3). To be compared with the others alone is not
 # enough: nodes with unlike data lower the loss by so different amounts that some were 8 above the median.
 HARMFUL, HOSTILE = 2.5, 4.5
+# A peer is named for such harm only if its model's loss seems to be higher than ours by this share. One that has just
+# joined lags behind, and pulls us back a little with every move: by .1 to .2. With wrong labels it is .5 to .8.
+FAR_WORSE = 0.35
 STRIKES, CERTAIN_FROM = 4, 25  # harmful moves, or moves that all count, until a peer is named
 # Two cosines, each above that of usual peers: of a peer's moves with its earlier ones, and with the gradient. It is
 # followed in full while one is below its first number, and not at all once both are above the second. Of sixteen nodes,
@@ -83,6 +86,11 @@ class Move(NamedTuple):
     def change(self) -> NDArray[np.float32]:
         """float32[n, BLOCK]."""
         return self.levels * self.by[:, None]
+
+    def without(self, blocks: NDArray[np.int64]) -> Move:
+        """The same in all other blocks."""
+        kept = ~np.isin(self.blocks, blocks)
+        return self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
@@ -118,6 +126,7 @@ class _Peer:
     moves: int = 0
     effect: float = 0.0  # mean and variance of what its moves do to the loss, as a share of the loss
     variance: float = 0.0
+    share: float = 0.0  # of the model's blocks in its moves, a mean like `effect`
     strikes: int = 0  # harmful moves, less those that turned out to be harmless
     ignored: int = 0  # so many moves from here on
     way: NDArray[np.float32] | None = None  # its usual move, in the coordinates that are watched
@@ -130,6 +139,11 @@ class _Peer:
         """Whether fresh gradients clear it. By old ones, a fast member with a class of its own may seem to do harm."""
         return self.checked.count >= CHECKED_FIRST and self.checked.value < HELPS
 
+    @property
+    def is_far_worse(self) -> bool:
+        """To first order. A move goes half of the way to its model, in some of the blocks."""
+        return 2 * self.effect > FAR_WORSE * self.share
+
     def on_move(self, move: Move, slope: NDArray[np.float32]) -> None:
         """slope: float32[all blocks, BLOCK]."""
         stride = -(-len(slope) // WATCHED_MAX)
@@ -137,7 +151,9 @@ class _Peer:
             self.way = np.zeros_like(slope[::stride, ::WATCHED_EVERY])
         effect, squares, again, both = judge(slope, self.way, stride, WAY_RECENT, move.blocks, move.levels, move.by)
         self.moves += 1
-        self.effect, self.variance = _smoothed(self.effect, self.variance, effect, max(RECENT, 1 / self.moves))
+        weight = max(RECENT, 1 / self.moves)
+        self.effect, self.variance = _smoothed(self.effect, self.variance, effect, weight)
+        self.share += weight * (len(move.blocks) / len(slope) - self.share)
         self.uphill.add(effect, squares)
         self.insistence.add(again, both)
 
@@ -167,9 +183,18 @@ class Trust:
     """What one node thinks of its peers. Call it with the vectors that moves change: x, and what goes with it."""
 
     def __init__(
-        self, common_loss: Callable[[], float] | None = None, common_gradient: Callable[[], Vector] | None = None
+        self,
+        common_loss: Callable[[], float] | None = None,
+        common_gradient: Callable[[], Vector] | None = None,
+        statistics: Sequence[slice] = (),
     ) -> None:
-        """Both are of x as it is now, on some of the common samples; None without such."""
+        """The first two are of x as it is now, on some of the common samples; None without such.
+
+        statistics: where x has running ones. Their blocks count in trials only. They move much further than weights,
+        and a gradient has no slope there: honest peers would seem to insist, and to do harm.
+        """
+        spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
+        self._unjudged = np.concatenate(spans) if spans else None
         self.trials = self.checks = self.taken_back = 0
         self._common_loss, self._common_gradient = common_loss, common_gradient
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
@@ -192,7 +217,9 @@ class Trust:
     def _is_hostile(self, peer: _Peer) -> bool:
         if peer.moves < CERTAIN_FROM or self._trust_in(peer):
             return False
-        return self._harm_of(peer) == 1.0 or (peer.strikes > 0 and peer.insistence.value > OBSTINATE)
+        if peer.strikes > 0 and peer.insistence.value > OBSTINATE:
+            return True
+        return self._harm_of(peer) == 1.0 and peer.is_far_worse
 
     # -- Our own steps -------------------------------------------------------------------------------
 
@@ -234,6 +261,8 @@ class Trust:
             usual = before
         peer.is_suspect = length > LONGEST * usual or peer.strikes > 0 or peer.on_trial > 0
         peer.on_trial = max(0, peer.on_trial - 1)
+        if self._unjudged is not None:
+            move = move.without(self._unjudged)
         if self._slope is not None:
             peer.on_move(move, self._slope)
         if peer.ignored:

@@ -96,16 +96,35 @@ def test_a_move_after_which_our_own_loss_jumps_is_taken_back() -> None:
     assert bowl.trust.taken_back == 1
 
 
-def test_who_always_harms_a_little_is_followed_no_more() -> None:
+@pytest.mark.parametrize(("loss", "named"), [(2.0, set()), (0.02, {BAD})])
+def test_who_always_harms_a_little_is_followed_no_more(loss: float, named: set[bytes]) -> None:
+    """It is named only where that is much, beside the loss: honest members that had just joined were named."""
     bowl = Bowl()
     shares = []
     for _ in range(60):
-        bowl.trust.on_slope(2 * bowl.x, bowl.loss())
+        bowl.trust.on_slope(2 * bowl.x, loss)
         for peer in HONEST:
             assert bowl.let(bowl.move(peer, 0.05)) > 0.5
         shares.append(bowl.let(bowl.move(BAD, 0.05, way=0.01)))
     assert shares[0] == 1.0 and max(shares[-20:]) < 0.2
-    assert bowl.trust.distrusted == {BAD}
+    assert bowl.trust.distrusted == named
+
+
+@pytest.mark.parametrize(("statistics", "is_followed"), [((slice(10, 20),), True), ((), False)])
+def test_running_statistics_say_nothing_of_a_peer(statistics: tuple[slice, ...], is_followed: bool) -> None:
+    """Their gradient is a difference from the batch's, and an honest peer's may lie on one side of ours for long."""
+    bowl = Bowl()
+    bowl.trust = Trust(lambda: 1.0, statistics=statistics)
+    gradient = bowl.x.copy()
+    gradient[10:20] = 1.0
+    bowl.trust.on_slope(gradient, 1.0)
+    for _ in range(30):
+        for peer in HONEST:
+            bowl.trust.share_of(bowl.move(peer, 0.05))
+        change = bowl.move(BAD, 0.05).change
+        change[0, 10:20] = 0.01
+        share = bowl.trust.share_of(move_of(BAD, change))
+    assert share == is_followed
 
 
 @pytest.mark.parametrize("others", range(COMPARED - 1))
