@@ -20,7 +20,8 @@ LIMITS = {
     "upload_bytes_per_s": (1.0, math.inf), "download_bytes_per_s": (1.0, math.inf), "link_life_s": (1.0, math.inf),
     "distance_spread": (1.0, math.inf), "speed_spread": (1.0, math.inf),
     "regions": (1, math.inf), "region_bytes_per_s": (1.0, math.inf),
-    "loss": (0.0, 1.0), "strays": (0.0, 1.0), "unreachable": (0.0, 1.0), "churn_per_min": (0.0, 1.0),
+    "loss": (0.0, 1.0), "strays": (0.0, 1.0), "unreachable": (0.0, 1.0),
+    "churn_per_min": (0.0, 60.0),  # a run of seconds may replace a fifth of its nodes
 }  # fmt: skip
 
 

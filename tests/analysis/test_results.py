@@ -62,6 +62,12 @@ def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
         frontier.read_rows([path])
 
 
+def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
+    """That is more than all of them in a minute, which the simulator refused."""
+    setting = bytes_to_accuracy.Setting(method="gossip", split="iid", nodes=8, steps=400, replaced=0.2)
+    assert setting.conditions().churn_per_min == pytest.approx(1.5)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.944, 2.1)])
 def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
