@@ -1,9 +1,10 @@
 """What does a member that floods a node cost that node's training, and how soon is it cut off?
 
 A node trains on a core of its own, with one honest peer. Calm and flooded periods take turns; each flood begins with a
-new key and address, and comes back whenever it is cut off. A row has the node's steps per second of the flood over
-those of the calm periods before and after it. All runs on loopback, between processes that this script starts. Needs
-Linux and two cores.
+new key and address, and comes back whenever it is cut off. A row compares the flood with the calm periods before and
+after it: the node's steps per second, and the share of the core that its trainer gets. On a shared machine the speed of
+a core drifts by a tenth, and only the second figure is free of that. All runs on loopback, between processes that this
+script starts. Needs Linux and two cores.
 
     python analysis/bench/flood.py [--json] [--kinds junk payloads parts links keys] [--seconds 20]
 """
@@ -17,7 +18,8 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,10 +44,17 @@ def steps_per_s(person: Person, began: float, ended: float) -> float:
     return float((last["step"] - first["step"]) / (last["t"] - first["t"]))
 
 
-def calm(person: Person) -> float:
-    began = time.time()
-    time.sleep(CALM_S)
-    return steps_per_s(person, began, time.time())
+def trainer_cpu_s(pid: int) -> float:
+    """So far, of the node's busiest thread."""
+    return max(int(task.read_text().split()[0]) for task in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+
+
+def during(person: Person, pid: int, wait: Callable[[], object]) -> tuple[float, float]:
+    """The node's steps per second while `wait` runs, and its trainer's share of the core."""
+    began, cpu_s = time.time(), trainer_cpu_s(pid)
+    wait()
+    ended = time.time()
+    return steps_per_s(person, began, ended), (trainer_cpu_s(pid) - cpu_s) / (ended - began)
 
 
 def rows(kinds: list[str], seconds: float, folder: Path, stack: contextlib.ExitStack) -> Iterator[dict[str, Any]]:
@@ -53,22 +62,23 @@ def rows(kinds: list[str], seconds: float, folder: Path, stack: contextlib.ExitS
     node, others = Person(stack, folder / "node", ours), Person(stack, folder / "others", theirs)
     (node.home / "spec.toml").write_text(SPEC.format(seed=1, shards=2, samples=10**10), encoding="utf-8")
     own = ("--run-dir", "run", "--listen", "tcp://127.0.0.1:0")
-    node.start("node", *GOSSIP, "node", "spec.toml", *own)
+    pid = node.start("node", *GOSSIP, "node", "spec.toml", *own).pid
     wait_until(lambda: JOIN in node.output("node"), "the node")
     ticket = node.output("node").partition(JOIN)[2].split()[0]
     others.start("peer", *PACED, *GOSSIP, "node", "--join", ticket, "--shard", "1", *own)
     wait_until(lambda: any(status["exchanges"] for status in events_of(node, "status")), "an exchange")
-    after = calm(node)
+    calm = partial(during, node, pid, partial(time.sleep, CALM_S))
+    after = calm()
     for number, kind in enumerate(kinds, 2):
         before, began = after, time.time()
-        others.start(kind, *FLOODER, ticket, kind, str(seconds), f"127.0.0.{number}").wait()
+        flooded = during(node, pid, others.start(kind, *FLOODER, ticket, kind, str(seconds), f"127.0.0.{number}").wait)
         came = min(event["t"] for event in events_of(node, "link_up", began))
-        flooded = steps_per_s(node, came - 1, time.time())
         cut = [event["t"] - came for event in events_of(node, "peer_cut_off", began)]
-        after = calm(node)
+        after = calm()
         yield {
             "kind": kind,
-            "steps_share": round(2 * flooded / (before + after), 3),
+            "steps_share": round(2 * flooded[0] / (before[0] + after[0]), 3),
+            "core_share": round(2 * flooded[1] / (before[1] + after[1]), 3),
             "cut_after_s": round(cut[0], 1) if cut else None,
         }
 
