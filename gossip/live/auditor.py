@@ -63,6 +63,13 @@ class Auditor(SwarmClient):
 
     def work_of(self, seen: Seen, dim: int) -> Shown:
         """Let a member show its work. dim: how many parameters its model has."""
+        was_linked = seen.update.key in self._linked
+        shown = self._work_of(seen, dim)
+        # While the caller computes, nobody reads our links. A member closes one whose queue stays full.
+        is_lost = was_linked and seen.update.key not in self._linked
+        return self._work_of(seen, dim) if shown.work is None and is_lost else shown
+
+    def _work_of(self, seen: Seen, dim: int) -> Shown:
         number = secrets.randbits(32)
         if why := self._reach(seen):
             return Shown(number, why=why)
@@ -103,13 +110,16 @@ class Auditor(SwarmClient):
             return seen is not None and seen.is_first_hand and seen.at >= asked_at
 
         self._send((key,), MembersRequest())
-        return self.members[key].update.status if self._wait(has_told, ANSWER_TIMEOUT_S) else Status()
+        self._wait(lambda: has_told() or key not in self._linked, ANSWER_TIMEOUT_S)
+        return self.members[key].update.status if has_told() else Status()
 
     def _first(self, number: int, patience_s: float) -> bytes | str:
         """The first piece, or why there is none: a code, or words."""
         deadline = time.monotonic() + FREE_S
         while True:
             (answer,) = self._ask_for(number, [0], patience_s)
+            if not answer and self._asked not in self._linked:
+                return "the link to it was lost; try again"
             if answer != "BUSY" or time.monotonic() > deadline:
                 return answer or f"it does not answer within {patience_s:g} s; older versions cannot be audited"
             self.listen(AGAIN_S)

@@ -9,6 +9,10 @@ import pytest
 from lazy_node import LAZY
 from processes import GossipProcess
 
+from gossip.live.auditor import Auditor
+from gossip.live.find_swarm import find_swarm
+from gossip.protocol.interface.messages import QUEUE_MESSAGES
+
 Start = Callable[..., GossipProcess]
 WriteSpec = Callable[..., Path]
 
@@ -43,3 +47,22 @@ def test_a_member_that_makes_no_steps_is_named(start: Start, start_node: Start, 
     assert [each["name"] for each in one["members"]] == ["first"]
     nobody = start("audit", first.run, "nobody")
     assert nobody.wait() == 1 and "no member has this name or key" in nobody.err.read_text()
+
+
+@pytest.mark.slow
+def test_a_member_is_dialed_again_that_closed_its_link_while_the_auditor_was_busy(
+    start_node: Start, write_spec: WriteSpec
+) -> None:
+    """To load the data, or to judge another member, can take minutes."""
+    first = start_node(write_spec(), name="first")
+    first.wait_for("status", 120.0, lambda event: event["step"] > 0)
+    found = find_swarm(str(first.run))
+    assert found.permit is not None
+    with Auditor(found.permit, found.doors) as auditor:
+        auditor.look()
+        (seen,) = auditor.living()
+        for _ in range(2 * QUEUE_MESSAGES):  # the answers fill the queue, as a swarm's news would in time
+            auditor._ask()
+        first.wait_for("link_down", 60.0)
+        shown = auditor.work_of(seen, 101_770)
+    assert shown.work is not None, shown.why
