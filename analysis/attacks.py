@@ -5,7 +5,10 @@ figure is the mean accuracy of the honest members' own models on all held-out sa
 share of marked samples that these models put into the wrong class.
 
     python analysis/attacks.py --json [--attacks none pull fail] [--splits iid "dirichlet(0.3)"] [--bad 1 3]
-        [--nodes 10] [--steps 400] [--seeds 1] [--new-keys 0] [--undefended]
+        [--nodes 10] [--steps 400] [--seeds 1] [--new-keys 0] [--own SHARE] [--undefended]
+
+With --own each member knows only its own data, and what the others share of theirs (`gossip node --share`): 0.01 is
+1 %. Members with wrong labels share wrong labels.
 
 With --undefended, members follow every move of every peer. With `--attacks none` that shows what the defence costs in
 accuracy and bytes. Its CPU time is measured within each run, since two equal runs differ by more than that.
@@ -34,9 +37,12 @@ from unittest.mock import patch
 from bytes_to_accuracy import STEP_S, Setting, experiment_of
 
 import gossip
+from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.limits import available_cores
-from gossip.sim.bad_members import ATTACKS
+from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
+from gossip.sim.workloads import Training
+from gossip.spec.members_data import parcel
 from gossip.training.mixer import Mixer
 from gossip.training.trainer import Trainer
 from gossip.training.trust import Trust
@@ -57,6 +63,7 @@ class Swarm:
     step_s: float
     new_keys: int = 0  # under which each bad member comes back
     is_defended: bool = True
+    own: float | None = None  # the part of its own data that each member shares; None: all have one data set
 
 
 class Stopwatch:
@@ -76,6 +83,24 @@ class Stopwatch:
         return timed
 
 
+def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]:
+    """What makes the simulator's trainers, as if each member had brought its shard, and had got the others' parcels."""
+    usual = Training._trainer
+
+    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
+        made = usual(workload, shard, order_seed, replace(dataset, is_own=True))
+        for other in set(range(swarm.nodes)) - {shard}:
+            rows = workload._experiment.indices_of(other, workload.dataset.train_labels)
+            images, labels = workload.dataset.train_images[rows], workload.dataset.train_labels[rows]
+            theirs = replace(workload.dataset, train_images=images, train_labels=labels)
+            if other >= swarm.nodes - bad and attack in SPOILED_DATA:
+                theirs = SPOILED_DATA[attack](theirs)
+            made.take_shared(parcel(theirs, swarm.own or 0.0)[0])
+        return made
+
+    return trainer
+
+
 def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
     """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
 
@@ -87,6 +112,8 @@ def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str
         if not swarm.is_defended:
             changes.enter_context(patch.object(Mixer, "_follow", lambda *given: 1.0))
             changes.enter_context(patch.object(Trainer, "_find_slope", lambda self: None))
+        if swarm.own is not None:
+            changes.enter_context(patch.object(Training, "_trainer", with_own_data(swarm, attack, bad)))
         defence = Stopwatch()
         for owner, name in DEFENCE:
             changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
@@ -144,6 +171,7 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, default=STEP_S, help="what a step takes")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
     parser.add_argument("--new-keys", type=int, default=0, help="how often each bad member comes back under a new one")
+    parser.add_argument("--own", type=float, metavar="SHARE", help="members have their own data, and share this part")
     parser.add_argument("--undefended", action="store_true", help="nobody judges moves of peers")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -151,7 +179,8 @@ def main() -> None:
     if NEEDS_CHURN in attacks and not options.churn:
         parser.error(f"{NEEDS_CHURN} spoils only who joins in mid-run: add --churn 0.3 --step-s 0.5")
     found = []
-    swarm = Swarm(options.nodes, options.steps, options.churn, options.step_s, options.new_keys, not options.undefended)
+    common = options.nodes, options.steps, options.churn, options.step_s
+    swarm = Swarm(*common, options.new_keys, not options.undefended, options.own)
     for row in rows(attacks, options.bad, options.splits, options.seeds, swarm):
         found.append(row)
         line = f"{row['split']:15} {row['attack']:9} {row['bad']} of {swarm.nodes}: {row['accuracy_mean']:.2%}"

@@ -149,7 +149,6 @@ MOVED = {
     "gossip.sweep.standings": "gossip.sweep.ranking",
     "gossip.sweep.stopping": "gossip.sweep.early_stopping",
     "gossip.training.alone": "gossip.training.building",
-    "gossip.training.batches": "gossip.training.trainer",
     "gossip.training.lost": "gossip.training.unreadable_blocks",
     "gossip.training.partial_state": "gossip.training.replica",
     "gossip.training.patchwork": "gossip.training.replica",

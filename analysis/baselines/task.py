@@ -16,9 +16,10 @@ from gossip.models.interface import FlatModel, segments_of
 from gossip.sim.simulation import modelled_step_s
 from gossip.spec import Experiment
 from gossip.spec.sections import TrainSpec
+from gossip.training.batches import Batches
 from gossip.training.building import model_of
 from gossip.training.optimizer import Optimizer
-from gossip.training.trainer import Batches, learning_rate_at
+from gossip.training.trainer import learning_rate_at
 
 Vector = NDArray[np.float32]
 

@@ -29,6 +29,7 @@ from gossip.training.likeness import STEADY_ABOVE, SteadyPull
 from gossip.training.replica import Replica
 from gossip.training.running_variances import RunningVariances
 from gossip.training.second_moments import SecondMoments, importance
+from gossip.training.trust import Trust
 
 PAUSE_LOOK_S = 0.2  # how often a waiting loop looks whether the run is over
 COPY_SHARE = 0.02  # of the loop's time that copying may take
@@ -91,6 +92,7 @@ class Loop:
             self.x, OwnMoments(momentum, squares), everything, seed=seed, shares_momentum=has_momentum
         )
         self.replica.mixer.variances = RunningVariances(model.running_variances)
+        self.replica.mixer.trust = Trust()  # no samples are known here: long moves are cut, and that is all
         self._pull = self.replica.mixer.pull = SteadyPull(self.replica.mixer.n_blocks)
         self.lock = threading.Lock()  # of x
         self._caught_up = threading.Condition(self.lock)  # see `pause`

@@ -25,7 +25,8 @@ from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.models.interface import FlatModel
 from gossip.spec import Experiment
-from gossip.training.trainer import Batches, Trainer
+from gossip.training.batches import Batches
+from gossip.training.trainer import Trainer
 
 DRAWN, DRAWN_IN_DOUBT = 512, 1_536  # steps whose losses are computed again
 RECENT = 1 / 4  # of the member's steps, the latest, from which these are drawn; up to half of them where they are few

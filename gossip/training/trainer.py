@@ -19,17 +19,17 @@ from numpy.typing import NDArray
 
 from gossip.codec.work import PARAMETERS_MAX, Work, shown_of
 from gossip.data.arriving import ArrivingData, ChunkSampler
-from gossip.data.augmentation import Augmentation
 from gossip.data.chunks import samples_in
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
-from gossip.kernels.augment import augment
 from gossip.kernels.blocks import BLOCK
 from gossip.models.interface import Diagnosing, Evaluation, FlatModel, Layered, knows_start, segments_of, variances_of
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.spec.sections import TrainSpec
+from gossip.training.batches import Batches
+from gossip.training.common_samples import CommonSamples, Gifts, Samples, spread
 from gossip.training.frozen import Frozen
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
@@ -44,9 +44,8 @@ PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: abou
 # As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
 # may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
 COMPARE_SAMPLES = 250
-# Fair samples of everybody's data, on which moves by peers are judged: not those that measure accuracy. A gradient on a
-# batch of them is found after so many steps, which takes 2 % of their time, and in each of the first steps.
-COMMON_SAMPLES, TRIED_ON, SLOPE_EVERY, SLOPES_AT_ONCE = 256, 128, 50, 4
+# A gradient on common samples is found after so many steps, which takes 2 % of their time, and in each of the first.
+SLOPE_EVERY, SLOPES_AT_ONCE = 50, 4
 LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
 LOOKED_AT = 0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
@@ -118,11 +117,17 @@ class Trainer:
         own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
         self._own_labels = own
         self._choose_probe()
-        self._common = None if dataset.is_own else _spread(dataset, self.batches.sampler)
         running = [span for both in variances_of(model) for span in both]
-        self.trust = Trust() if dataset.is_own else Trust(self._common_loss, self._common_gradient, running)
-        self.replica.mixer.trust = self.trust
-        self._slopes = 0
+        self.trust = self.replica.mixer.trust = Trust(statistics=running)
+        self.common: CommonSamples | None = None
+        self._gifts = Gifts(model.classes if isinstance(model, Layered) else 0)
+        images, labels = dataset.train_images, dataset.train_labels
+        if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
+            self._judge_by(spread(images, labels, shard.here()))
+        elif dataset.is_own:
+            self._gifts.add(images, labels, shard)
+        else:
+            self._judge_by(spread(images, labels, np.arange(len(labels))))
 
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
@@ -224,36 +229,22 @@ class Trainer:
 
     def _find_slope(self) -> None:
         """Tell the way in which the loss on common samples rises, where that is due."""
-        if self._common is None or (self.steps % SLOPE_EVERY and self._slopes >= SLOPES_AT_ONCE):
+        if self.common is None or (self.steps % SLOPE_EVERY and self.common.batches >= SLOPES_AT_ONCE):
             return
-        loss = self._common_batch(self.gradient)
+        loss = self.common.next_batch(self.x, self.batch, self.gradient)
         self.trust.on_slope(self.gradient, loss)
         self.health.on_harmful(self.trust.distrusted)
 
-    def _common_gradient(self) -> NDArray[np.float32]:
-        gradient = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
-        self._common_batch(gradient)
-        return gradient
+    def _judge_by(self, samples: Samples) -> None:
+        """From now on, moves of peers are tried on these."""
+        common = self.common = CommonSamples(self.model, samples)
 
-    def _common_batch(self, gradient: NDArray[np.float32]) -> float:
-        """Returns the loss on the next batch of common samples, and writes its gradient."""
-        assert self._common is not None
-        images, labels = self._common
-        size = min(self.batch, len(labels))
-        first = self._slopes * size % (len(labels) - size + 1)
-        self._slopes += 1
-        return self.model.loss_and_grad(self.x, images[first : first + size], labels[first : first + size], gradient)
+        def gradient() -> NDArray[np.float32]:
+            found = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
+            common.next_batch(self.x, self.batch, found)
+            return found
 
-    def _common_loss(self) -> float:
-        assert self._common is not None
-        images, labels = self._common
-        if not variances_of(self.model):
-            return float(self.model.evaluate(self.x, images[:TRIED_ON], labels[:TRIED_ON]).loss)
-        # As a step finds it. Running statistics fit no model that has just been moved: by them, the mean of two
-        # flawless models may be no better than a guess, and honest nodes would refuse each other for good.
-        size, unused = min(self.batch, len(labels)), np.zeros_like(self.gradient)
-        parts = [slice(first, first + size) for first in range(0, max(1, min(TRIED_ON, len(labels)) - size + 1), size)]
-        return sum(self.model.loss_and_grad(self.x, images[part], labels[part], unused) for part in parts) / len(parts)
+        self.trust.judge_by(lambda: common.loss(self.x, self.batch), gradient)
 
     def _on_divergence(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> None:
         """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""
@@ -318,12 +309,15 @@ class Trainer:
         return float(self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels)).loss)
 
     def take_shared(self, parcel: bytes) -> None:
-        """Train on these samples too, which another member shares: as in a chunk of a data set."""
+        """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""
         images, labels = samples_in(parcel, self._dataset.train_images.shape[1:])
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes:
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
+            self._gifts.add(images, labels, np.arange(len(labels)))
+            if self._dataset.is_own and (fair := self._gifts.fair()):
+                self._judge_by(fair)
 
     def show_work(self, number: int) -> Work | str:
         """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
@@ -397,73 +391,6 @@ class Trainer:
             "mixer": self.replica.mixer.counters(),
             "updates": self.optimizer.updates,
         }
-
-
-class Batches:
-    """Builds the batch of each step in one buffer, which every step overwrites.
-
-    Images are augmented while they are copied there. With the cifar preset that takes 1 % of a step (0.1 ms for 32
-    samples).
-    """
-
-    def __init__(
-        self,
-        dataset: Dataset | ArrivingData,
-        samples: NDArray[np.int64] | ChunkSampler,
-        batch_max: int,
-        order_seed: int,
-        augmentation: Augmentation,
-    ) -> None:
-        """samples: int64[m], indices of training samples, or who deals them out. batch_max: size of the largest batch.
-
-        order_seed: decides the order of the samples and how they are augmented.
-        """
-        self.sampler = samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed)
-        self._dataset = dataset
-        self._augmentation = augmentation
-        self._seed = np.uint64(order_seed)
-        channels = dataset.train_images.shape[-1]
-        self._border = np.rint(255 * np.array(dataset.mean or [0.0] * channels)).astype(np.uint8)
-        self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), np.uint8)
-        self._labels = np.empty(batch_max, np.uint16)
-
-    def take(self, dataset: Dataset, more: int) -> None:
-        """From the next epoch on, train on the last `more` samples too, by which the data set has grown."""
-        self._dataset = dataset
-        assert isinstance(self.sampler, Sampler)
-        self.sampler.extend(np.arange(len(dataset.train_labels) - more, len(dataset.train_labels)))
-
-    def next(self, batch: int, step: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-        """(images, labels) of the next `batch` samples; valid until the next call.
-
-        step: number of steps done before. The random augmentation is a function of it.
-        """
-        picked = self.sampler.next_batch(batch)
-        images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
-        # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
-        self._dataset.train_labels.take(picked, 0, labels, "clip")
-        if self._augmentation.is_none:
-            source.take(picked, 0, images, "clip")
-        else:
-            how = self._augmentation
-            augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), images)
-        return images, labels
-
-    def last(self, batch: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-        """What `next` returned last. batch: the size it was called with."""
-        return self._images[:batch], self._labels[:batch]
-
-
-def _spread(
-    dataset: Dataset | ArrivingData, sampler: Sampler | ChunkSampler
-) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """(images, labels) of COMMON_SAMPLES from the whole data set, or as many as there are.
-
-    Where the data arrive they are from the first chunks: each is a fair sample of the whole.
-    """
-    rows = np.arange(len(dataset.train_labels)) if isinstance(sampler, Sampler) else sampler.here()
-    few = rows[:: max(1, len(rows) // COMMON_SAMPLES)][:COMMON_SAMPLES]
-    return dataset.train_images[few], dataset.train_labels[few]
 
 
 def scale_of_batch(batch: int, usual: int) -> float:

@@ -15,8 +15,8 @@
 Peers are compared with those that we have known longest. So new keys, however many, have no say in what is usual, and
 their first moves are tried.
 
-The common samples are fair ones of everybody's data. Where nobody has such, as with users' own data, a long move is cut
-to the length that is allowed, and that is all.
+The common samples are fair ones of everybody's data (common_samples.py). Without such, a long move is cut to the length
+that is allowed, and that is all.
 """
 
 from __future__ import annotations
@@ -205,6 +205,10 @@ class Trust:
         self._since_step: deque[Move] = deque(maxlen=KEPT)
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # of our batches
+
+    def judge_by(self, common_loss: Callable[[], float], common_gradient: Callable[[], Vector]) -> None:
+        """There are common samples now, or other ones."""
+        self._common_loss, self._common_gradient = common_loss, common_gradient
 
     @property
     def distrusted(self) -> set[bytes]:

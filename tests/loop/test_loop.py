@@ -28,6 +28,7 @@ from gossip.loop.saved_member import read_saved_member
 from gossip.protocol.interface import events as ev
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
+from gossip.training.mixer import Mixer
 from tests.loop.numbers import Weights, model, wishes
 
 
@@ -510,3 +511,16 @@ def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     loop.refresh()
     assert (weights.w == 2.0).all(), "what exchanges have changed arrives once"
     loop.take_mean()
+
+
+def test_a_move_far_longer_than_those_of_other_peers_is_cut() -> None:
+    def moved_by(peer: bytes, away: float) -> float:
+        theirs = loop.x + np.float32(away)
+        mixer, before = Mixer(theirs), loop.x.copy()
+        mixer.ranges[:] = loop.replica.mixer.ranges[:] = 2 * away
+        loop.replica.mixer.respond(loop.x, mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
+        return float(np.sqrt(np.mean((loop.x - before) ** 2)))
+
+    loop = Loop(model(Weights(start=1.0)), seed=1)
+    assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
+    assert moved_by(b"bad", 0.2) < 0.03

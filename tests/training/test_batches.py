@@ -11,7 +11,8 @@ from gossip.data.store import Dataset, load_dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.spec.sections import TrainSpec
-from gossip.training.trainer import Batches, Trainer
+from gossip.training.batches import Batches
+from gossip.training.trainer import Trainer
 
 RECIPE = find_recipe("glyphs")
 LAYERS = resolve_layers(("dense 16", "relu", "dense classes"), RECIPE.shape, 10)

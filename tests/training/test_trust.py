@@ -198,9 +198,9 @@ def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:
     spec = {"data": {"recipe": "glyphs"}, "model": {"layers": layers}, "train": {"samples": 1_000}}
     workload = WORKLOADS["real"](gossip.experiment(spec))
     trainer = workload._trainer(0, 0, workload.dataset)
-    loss = trainer._common_loss()
+    loss = trainer.common.loss(trainer.x, 32)
     for means, _ in trainer.model.running_variances:
         trainer.x[means] -= 50.0
     moved = trainer.x.copy()
-    assert trainer._common_loss() == pytest.approx(loss, rel=1e-3)
+    assert trainer.common.loss(trainer.x, 32) == pytest.approx(loss, rel=1e-3)
     assert np.array_equal(trainer.x, moved)

@@ -1,0 +1,67 @@
+"""The samples of each training step."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.arriving import ArrivingData, ChunkSampler
+from gossip.data.augmentation import Augmentation
+from gossip.data.sampler import Sampler
+from gossip.data.store import Dataset
+from gossip.kernels.augment import augment
+
+
+class Batches:
+    """Builds the batch of each step in one buffer, which every step overwrites.
+
+    Images are augmented while they are copied there. With the cifar preset that takes 1 % of a step (0.1 ms for 32
+    samples).
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset | ArrivingData,
+        samples: NDArray[np.int64] | ChunkSampler,
+        batch_max: int,
+        order_seed: int,
+        augmentation: Augmentation,
+    ) -> None:
+        """samples: int64[m], indices of training samples, or who deals them out. batch_max: size of the largest batch.
+
+        order_seed: decides the order of the samples and how they are augmented.
+        """
+        self.sampler = samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed)
+        self._dataset = dataset
+        self._augmentation = augmentation
+        self._seed = np.uint64(order_seed)
+        channels = dataset.train_images.shape[-1]
+        self._border = np.rint(255 * np.array(dataset.mean or [0.0] * channels)).astype(np.uint8)
+        self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), np.uint8)
+        self._labels = np.empty(batch_max, np.uint16)
+
+    def take(self, dataset: Dataset, more: int) -> None:
+        """From the next epoch on, train on the last `more` samples too, by which the data set has grown."""
+        self._dataset = dataset
+        assert isinstance(self.sampler, Sampler)
+        self.sampler.extend(np.arange(len(dataset.train_labels) - more, len(dataset.train_labels)))
+
+    def next(self, batch: int, step: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+        """(images, labels) of the next `batch` samples; valid until the next call.
+
+        step: number of steps done before. The random augmentation is a function of it.
+        """
+        picked = self.sampler.next_batch(batch)
+        images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
+        # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
+        self._dataset.train_labels.take(picked, 0, labels, "clip")
+        if self._augmentation.is_none:
+            source.take(picked, 0, images, "clip")
+        else:
+            how = self._augmentation
+            augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), images)
+        return images, labels
+
+    def last(self, batch: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+        """What `next` returned last. batch: the size it was called with."""
+        return self._images[:batch], self._labels[:batch]

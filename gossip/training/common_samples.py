@@ -1,0 +1,82 @@
+"""Fair samples of everybody's data, by which moves of peers are judged (trust.py). They never measure accuracy.
+
+Where all members have one data set, they are spread over it. Where each has its own, they come from what members share
+on purpose. A node's own samples alone would not do: by them, an honest peer with other classes seems to do harm.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.models.interface import FlatModel, variances_of
+
+SAMPLES_MAX = 256
+TRIED_ON = 128  # so many of them give the loss with a move, and without
+GIVERS_LEAST = 2  # other members whose samples must be there: else half of them would be a single member's
+
+Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
+
+
+class CommonSamples:
+    """The loss of a model on them, and its gradient. batches: of how many that was found."""
+
+    def __init__(self, model: FlatModel, samples: Samples) -> None:
+        """samples: at least one, in any order but by class."""
+        self.batches = 0
+        self._model = model
+        self._images, self._labels = samples
+
+    def next_batch(self, x: NDArray[np.float32], batch: int, gradient: NDArray[np.float32]) -> float:
+        """Returns the loss on the next `batch` of them, and writes its gradient."""
+        size = min(batch, len(self._labels))
+        first = self.batches * size % (len(self._labels) - size + 1)
+        self.batches += 1
+        return self._on(slice(first, first + size), x, gradient)
+
+    def loss(self, x: NDArray[np.float32], batch: int) -> float:
+        """On the same ones each time. batch: of a step."""
+        if not variances_of(self._model):
+            return float(self._model.evaluate(x, self._images[:TRIED_ON], self._labels[:TRIED_ON]).loss)
+        # As a step finds it. Running statistics fit no model that has just been moved: by them, the mean of two
+        # flawless models may be no better than a guess, and honest nodes would refuse each other for good.
+        size, unused = min(batch, len(self._labels)), np.zeros_like(x)
+        firsts = range(0, max(1, min(TRIED_ON, len(self._labels)) - size + 1), size)
+        return sum(self._on(slice(first, first + size), x, unused) for first in firsts) / len(firsts)
+
+    def _on(self, part: slice, x: NDArray[np.float32], gradient: NDArray[np.float32]) -> float:
+        return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)
+
+
+def spread(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> Samples:
+    """Copies of SAMPLES_MAX at equal distances among these rows, or of as many as there are."""
+    few = rows[:: max(1, len(rows) // SAMPLES_MAX)][:SAMPLES_MAX]
+    return images[few], labels[few]
+
+
+class Gifts:
+    """What members share of their own data, and as much of ours."""
+
+    def __init__(self, classes: int) -> None:
+        self._lacking = set(range(classes))
+        self._of_members: list[Samples] = []
+        self._draw = np.random.default_rng(0)
+
+    def add(self, images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> None:
+        """These rows are of one more member."""
+        self._lacking -= set(np.unique(labels[rows]).tolist())
+        few = self._draw.permutation(rows)[:SAMPLES_MAX]
+        self._of_members.append((images[few], labels[few]))
+
+    def fair(self) -> Samples | None:
+        """Samples of each member in turn; None while too few have given any, or a class is lacking.
+
+        Its only holder would be taken for harmful. Who gives more than others has no more say for it.
+        """
+        if len(self._of_members) <= GIVERS_LEAST or self._lacking:
+            return None
+        counts = sorted(len(labels) for _, labels in self._of_members)
+        each = min(counts[len(counts) // 2], -(-SAMPLES_MAX // len(counts)))
+        images, labels = (np.concatenate([one[:each] for one in kind]) for kind in zip(*self._of_members, strict=True))
+        order = self._draw.permutation(len(labels))[:SAMPLES_MAX]
+        return images[order], labels[order]
