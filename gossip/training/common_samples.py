@@ -6,6 +6,8 @@ on purpose. A node's own samples alone would not do: by them, an honest peer wit
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -59,24 +61,35 @@ class Gifts:
 
     def __init__(self, classes: int) -> None:
         self._lacking = set(range(classes))
-        self._of_members: list[Samples] = []
+        self._parts: list[_Part] = []
         self._draw = np.random.default_rng(0)
 
     def add(self, images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> None:
         """These rows are of one more member."""
-        self._lacking -= set(np.unique(labels[rows]).tolist())
-        few = self._draw.permutation(rows)[:SAMPLES_MAX]
-        self._of_members.append((images[few], labels[few]))
+        rows = self._draw.permutation(rows)
+        classes, firsts = np.unique(labels[rows], return_index=True)
+        few = np.concatenate([rows[firsts], np.delete(rows, firsts)[:SAMPLES_MAX]])
+        self._parts.append(_Part(images[few], labels[few], len(classes)))
+        self._lacking -= set(classes.tolist())
 
     def fair(self) -> Samples | None:
-        """Samples of each member in turn; None while too few have given any, or a class is lacking.
+        """Equally many of each member, but one of each of its classes at least; None while that would not be fair.
 
-        Its only holder would be taken for harmful. Who gives more than others has no more say for it.
+        By two dozen samples honest members seem to do harm, and so does the only holder of a class that is lacking.
         """
-        if len(self._of_members) <= GIVERS_LEAST or self._lacking:
+        if len(self._parts) <= GIVERS_LEAST or self._lacking:
             return None
-        counts = sorted(len(labels) for _, labels in self._of_members)
-        each = min(counts[len(counts) // 2], -(-SAMPLES_MAX // len(counts)))
-        images, labels = (np.concatenate([one[:each] for one in kind]) for kind in zip(*self._of_members, strict=True))
-        order = self._draw.permutation(len(labels))[:SAMPLES_MAX]
-        return images[order], labels[order]
+        counts = sorted(len(part.labels) for part in self._parts)
+        each = min(counts[len(counts) // 2], SAMPLES_MAX // len(counts))
+        images = np.concatenate([part.images[: max(each, part.classes)] for part in self._parts])
+        labels = np.concatenate([part.labels[: max(each, part.classes)] for part in self._parts])
+        order = self._draw.permutation(len(labels))
+        return (images[order], labels[order]) if len(labels) >= TRIED_ON else None
+
+
+class _Part(NamedTuple):
+    """Some samples of one member. The first `classes` are one of each of its classes."""
+
+    images: NDArray[np.uint8]
+    labels: NDArray[np.uint16]
+    classes: int

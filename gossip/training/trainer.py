@@ -233,7 +233,8 @@ class Trainer:
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
         self.trust.on_slope(self.gradient, loss)
-        self.health.on_harmful(self.trust.distrusted)
+        if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
+            self.health.on_harmful(self.trust.distrusted)
 
     def _judge_by(self, samples: Samples) -> None:
         """From now on, moves of peers are tried on these."""
@@ -316,7 +317,7 @@ class Trainer:
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
             self._gifts.add(images, labels, np.arange(len(labels)))
-            if self._dataset.is_own and (fair := self._gifts.fair()):
+            if self._dataset.is_own and not self._dataset.is_given and (fair := self._gifts.fair()):
                 self._judge_by(fair)
 
     def show_work(self, number: int) -> Work | str:

@@ -29,19 +29,26 @@ def gifts_of(classes: int, *members: list[int]) -> Gifts:
 
 
 @pytest.mark.parametrize(
-    "members", [([0, 1, 2],), ([0, 1, 2], [0, 1, 2]), ([0], [1], [0, 1], [1])], ids=["ours", "two", "a class lacks"]
+    "members",
+    [[[0, 1, 2] * 99], [[0, 1, 2] * 99] * 2, [[0, 1] * 99] * 4, [[0, 1, 2] * 99, *[[0, 1, 2]] * 5]],
+    ids=["ours", "two members", "a class lacks", "a handful"],
 )
-def test_too_few_gifts_judge_nobody(members: tuple[list[int], ...]) -> None:
+def test_too_few_gifts_judge_nobody(members: list[list[int]]) -> None:
     assert gifts_of(3, *members).fair() is None
 
 
-@pytest.mark.parametrize("usual", [5, 1_000])
+@pytest.mark.parametrize("usual", [30, 1_000])
 def test_who_gives_much_has_no_more_say(usual: int) -> None:
     images, labels = gifts_of(4, [0] * 20_000, [1] * usual, [2] * usual, [3] * usual, [3] * usual).fair()
     counts = np.bincount(images.ravel())
-    assert counts.sum() == min(SAMPLES_MAX, 5 * usual) and np.ptp(counts) <= 4
+    assert counts.tolist() == [min(SAMPLES_MAX // 5, usual)] * 5
     assert (labels == np.minimum(images.ravel(), 3)).all()
     assert len(set(labels[:12].tolist())) > 2, "a batch is of several members"
+
+
+def test_rare_classes_are_among_them() -> None:
+    _, labels = gifts_of(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).fair()
+    assert set(labels.tolist()) == set(range(100))
 
 
 def test_a_harmful_move_is_taken_back_once_members_have_shared() -> None:
@@ -66,7 +73,7 @@ def test_a_harmful_move_is_taken_back_once_members_have_shared() -> None:
         assert stays(b"bad", 2.0)
         rows = np.isin(data.train_labels, digits)
         theirs = replace(data, train_images=data.train_images[rows], train_labels=data.train_labels[rows])
-        trainer.take_shared(parcel(theirs, 0.01)[0])
+        trainer.take_shared(parcel(theirs, 0.1)[0])
     assert not stays(b"bad", 2.0)
     np.testing.assert_allclose(trainer.x, start, atol=1e-5)
     assert stays(b"honest", 1e-4)
