@@ -201,7 +201,7 @@ class Mixer:
             mixed = offer.blocks[~failed]
             own = self._quantised_momentum(momentum, mixed)
             momentum_mixed = self._mix_momentum(momentum, mixed, offer.momentum.only(~failed))
-        self.unreadable.on_read(offer.blocks[~failed])
+        self.unreadable.on_read_by(offer.blocks[~failed], peer)
         copies = self.unreadable.copies(x, offer)
         statistics = self._record(offer.blocks, failed, momentum_mixed, *sums)
         if statistics.failed < statistics.blocks and share == 1.0:
@@ -247,8 +247,8 @@ class Mixer:
                 taken = self.unreadable.take(x, self.ref, self.ranges, blocks, answer, np.flatnonzero(asked))
             failed[taken] = False
         self.unreadable.on_failed(blocks[failed & ~asked], peer)
-        # A block that was asked for in vain is offered as usual again.
-        self.unreadable.on_read(blocks[~failed | asked])
+        self.unreadable.on_read_by(blocks[~failed], peer)
+        self.unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
         momentum_mixed = 0
         if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
             momentum_mixed = self._mix_momentum(momentum, blocks[~answer.failed], answer.momentum)

@@ -3,7 +3,8 @@
 While a node trains alone, the values of a block can move further from its peers' than any range that those accept.
 Every exchange of the block then fails: of 32 nodes one ended at 23 % accuracy because of a single block. A block that
 LOST_AFTER different peers in a row could not read counts as lost. The next offer says so, and the answer to it contains
-the peer's values in 8 bits.
+the peer's values in 8 bits. Two nodes that share such a block can read each other's, so one and the same peer clears
+the count only once in a row.
 
 Only exchanges that this node began count, because it chose the peer for them: a peer that fails every block on purpose
 counts once, however often it is asked. So in a swarm of two no block is ever lost; the two meet by widening their
@@ -34,10 +35,18 @@ class UnreadableBlocks:
 
     def __init__(self, n_blocks: int) -> None:
         self._failed_by = np.zeros(n_blocks, np.uint16)
+        self._cleared_by = np.full(n_blocks, -1, np.int32)  # the beginning of the key that last read it after failures
         self._peers: dict[bytes, int] = {}  # key -> number, in the order in which they failed
 
+    def on_read_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
+        """`peer` and we could mix these blocks."""
+        if (doubted := blocks[self._failed_by[blocks] > 0]).size:
+            reader = int.from_bytes(peer[:3])
+            self.on_read(doubted[self._cleared_by[doubted] != reader])
+            self._cleared_by[doubted] = reader
+
     def on_read(self, blocks: NDArray[np.int32] | slice) -> None:
-        """A peer could read these blocks, or they were replaced by another node's."""
+        """These blocks count as readable again, such as when another node's have replaced them."""
         self._failed_by[blocks] = 0
 
     def on_failed(self, blocks: NDArray[np.int32], peer: bytes) -> None:

@@ -99,6 +99,19 @@ def test_who_is_far_from_the_others_mixes_on(membership: Membership) -> None:
     assert machine.is_over([A], 0.5), "but not for ever"
 
 
+def test_who_has_a_block_that_fails_mixes_on(membership: Membership) -> None:
+    """All others may agree, and that one cost many points."""
+    machine = settling(membership)
+    hear(membership, A, Phase.SETTLING)
+    hear(membership, C, Phase.SETTLING)  # not linked
+    assert not machine.is_over([A], 0.1)
+    for _ in range(EXCHANGES):
+        machine.on_mixed(0.001, 398, 1)
+    assert not machine.is_over([A], 0.2)
+    mix(machine, 1)
+    assert machine.is_over([A], 0.3)
+
+
 def test_patience_ends(membership: Membership) -> None:
     """One that hangs in its last step, alive or not, costs eight seconds."""
     machine = settling(membership)

@@ -70,6 +70,17 @@ def test_a_strayed_block_comes_back_from_whoever_is_asked_next() -> None:
     assert one.ask(others[1]).failed == 0 and not one.mixer.unreadable.blocks().size
 
 
+def test_two_that_share_a_strayed_block_do_not_hide_it_from_each_other() -> None:
+    """Two of 32 nodes read each other's time and again, and ended 14 points below the others."""
+    one, twin, *others = swarm(strayed=2)
+    for _ in range(3):
+        one.mixer.ranges[STRAYED] = twin.mixer.ranges[STRAYED] = 0.5
+        one.ask(twin)
+    for peer in [others[0], twin, others[0], twin, others[1], twin, others[2]]:
+        assert one.ask(peer).failed == (peer is not twin)
+    assert one.ask(others[0]).taken == (STRAYED,)
+
+
 def test_who_has_lost_it_too_has_nothing_to_give() -> None:
     """It is offered as ever then, until three others could not read it either."""
     one, other, *rest = swarm(strayed=2)

@@ -34,6 +34,9 @@ EXCHANGES, EXCHANGES_MAX = 2, 10
 # what their models say: three with other digits each ended up to 5 points apart at .1, and lose 1 point at .04.
 AGREED = 0.03
 FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
+# With random partners a node goes on while this share fails. One block that has run away can cost 14 points, and it is
+# replaced only after three partners have failed to read it (training/unreadable_blocks.py).
+STRAY_SHARE_MAX = 0.002
 LONELY_S = 1.0  # how long to wait without any partner: members that still seem to be there have left
 OVERDUE_S = 1.0  # and three round trips: then we begin in the partner's turn; it may have no plan, or another one
 LINGER_S = 0.3  # and two round trips: how long to stay after our last answer, which may have to be repeated
@@ -58,6 +61,7 @@ class FinalAveraging:
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._lonely_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
+        self._has_strays = False  # blocks that failed in it
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # of the plan
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
@@ -103,6 +107,7 @@ class FinalAveraging:
             return
         self._completed += failed < blocks
         self._distance = distance if failed < FAILED_SHARE_MAX * blocks else math.inf
+        self._has_strays = failed > STRAY_SHARE_MAX * blocks
 
     def exchange_is_due(self, now: float) -> bool:
         """Returns True every EXCHANGE_EVERY_S: time to ask `is_over` and `should_exchange`."""
@@ -153,7 +158,7 @@ class FinalAveraging:
             if self._plan.is_over and self._plan.is_exact and self._distance < math.inf:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
-        rounds = EXCHANGES if self._distance < AGREED else EXCHANGES_MAX
+        rounds = EXCHANGES if self._distance < AGREED and not self._has_strays else EXCHANGES_MAX
         return self._completed - self._completed_before >= rounds * self.exchanges
 
 
