@@ -284,8 +284,7 @@ class Node:
             # averaging them. So the node with the lower key refuses the other's offer.
             is_ours_first = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (is_ours_first and peer in self.exchanges.open_partners())
-            own_size = self.pacing.offer_bytes
-            is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer, len(body), own_size)
+            is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer)
             able, is_alike = self.life.is_trained, self._has_like_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, able, is_busy, is_alike)
         if header.kind == msg.PayloadKind.ANSWER:
@@ -361,6 +360,7 @@ class Node:
         return member is not None and member.status.speed == self._told_optimizer
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
+        self.credit.on_answered(event.peer, event.blocks)
         if event.failed < event.blocks:
             self.life.settling.on_averaged(event.peer, now, has_answered=True)
         return self.exchanges.on_answer_ready(
@@ -375,6 +375,7 @@ class Node:
         )
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
+        self.credit.on_own_offer(event.blocks)
         peer = self.exchanges.peer_of(event.exchange_id)
         if peer is not None and self.phase == Phase.SETTLING and self.exchanges.share_of(event.exchange_id) == 1.0:
             if event.failed < event.blocks:

@@ -13,20 +13,25 @@ ME, *PEERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c", b"d", b"e", b"f
 SECONDS, EVERY = 400, 40  # steps between two offers of an honest peer to us
 
 
-def answered(steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float], large: bytes = b"") -> Counter[bytes]:
+def answered(
+    steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float], large: bytes = b"", own_blocks: int = 20
+) -> Counter[bytes]:
     """Offers that are answered. Everybody tells its steps once a second; offers come at random moments.
 
     large: the peer whose offers are twenty times as large as the others'.
     """
     table, rng = Membership(ME, "m:1", random.Random(1)), random.Random(2)
     credit, found = OfferCredit(table), Counter[bytes]()
+    credit.on_own_offer(own_blocks)
     for second in range(1, SECONDS + 1):
         for peer, speed in steps_per_s.items():
             status = Status(second, phase=Phase.TRAINING, step=speed * second)
             table.on_updates(peer, (Update(peer, "", 0, State.ALIVE, status),), float(second))
             for _ in range(speed):
                 for _ in range(int(offers_per_step[peer] + rng.random())):
-                    found[peer] += credit.covers(peer, 80_000 if peer == large else 4_000)
+                    if credit.covers(peer):
+                        found[peer] += 1
+                        credit.on_answered(peer, 400 if peer == large else 20)
     return found
 
 
@@ -52,8 +57,28 @@ def test_offers_of_the_whole_model_count_by_their_size() -> None:
     """Counted one by one, they moved twenty times as much of our model as an honest peer did."""
     found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 0.25}, large=PEERS[0])
     fair = SECONDS * 20 / EVERY
-    assert found[PEERS[0]] < 1.5 * SHARE_MAX * LARGE * fair / 20 + AT_ONCE + 0.25 * 20 * 10  # ten seconds to know all
+    assert found[PEERS[0]] < 1.5 * SHARE_MAX * LARGE * fair / 20 + AT_ONCE
     assert found[PEERS[3]] > 0.8 * fair
+
+
+def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
+    """Else a flood would have the first quarter of a short run to itself."""
+    table = Membership(ME, "m:1", random.Random(1))
+    credit = OfferCredit(table)
+    for peer in PEERS:
+        table.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), 1.0)
+    found = Counter[bytes]()
+    for peer in PEERS[::-1] * 30:
+        if credit.covers(peer):
+            found[peer] += 1
+            credit.on_answered(peer, 400 if peer == PEERS[0] else 20)
+    assert found == dict.fromkeys(PEERS, 30) | {PEERS[0]: 1}
+
+
+def test_offers_as_large_as_our_own_count_as_one() -> None:
+    """Two members have fast lines, and all others slow ones."""
+    found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY), large=PEERS[0], own_blocks=400)
+    assert found[PEERS[0]] > 0.8 * SECONDS * 20 / EVERY
 
 
 def test_a_slow_machine_may_make_its_offers_rare_and_large() -> None:

@@ -2,7 +2,8 @@
 
 Each offer moves our model, so whoever sent most would decide what everybody learns. Fair is what the median peer sends
 for each step that it makes: fast nodes may send more. Offers beyond that are refused as if we were busy. An offer that
-is much larger than usual counts as several, since it moves as much more of the model.
+is much larger than usual counts as several, since it moves as much more of the model. Its size is its number of
+blocks: in bytes, one without momentum and with few bits would pass for a third of what it moves.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ PEERS_MAX = 256
 @dataclass(slots=True)
 class _Peer:
     step: int  # its last known one
-    steps: float = 0.0  # and offers, and their bytes: all of about the last REMEMBERED steps
+    steps: float = 0.0  # and offers: both of about the last REMEMBERED steps
     offers: float = 0.0
-    size: float = 0.0
+    blocks: int = 0  # in its last offer that was answered
     credit: float = AT_ONCE
 
 
@@ -40,9 +41,10 @@ class OfferCredit:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._peers: OrderedDict[bytes, _Peer] = OrderedDict()
+        self._own_blocks = 0
 
-    def covers(self, key: bytes, size: int = 1, own_size: float = 1.0) -> bool:
-        """Counts an offer of this peer. Returns whether to answer it. Sizes are in bytes: its own, and that of ours."""
+    def covers(self, key: bytes) -> bool:
+        """Counts an offer of this peer. Returns whether to answer it."""
         member = self._membership.members.get(key)
         if member is None:
             return True
@@ -51,16 +53,27 @@ class OfferCredit:
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
         made, peer.step = max(0, member.status.step - peer.step), member.status.step
-        peer.steps, peer.offers, peer.size = peer.steps + made, peer.offers + 1, peer.size + size
+        peer.steps, peer.offers = peer.steps + made, peer.offers + 1
         if peer.steps > REMEMBERED:
-            peer.steps, peer.offers, peer.size = peer.steps / 2, peer.offers / 2, peer.size / 2
-        known = [each for each in self._peers.values() if each.steps >= KNOWN_FROM]
-        if len(known) < COMPARED:
-            return True
-        per_step = statistics.median_low([each.offers / each.steps for each in known])
-        peer.credit = min(AT_ONCE, peer.credit + SHARE_MAX * per_step * made)
+            peer.steps, peer.offers = peer.steps / 2, peer.offers / 2
+        rates = [each.offers / each.steps for each in self._peers.values() if each.steps >= KNOWN_FROM]
+        is_known = len(rates) >= COMPARED  # until then, only large offers use up credit
+        per_step = SHARE_MAX * statistics.median_low(rates) if is_known else AT_ONCE / KNOWN_FROM
+        peer.credit = min(AT_ONCE, peer.credit + per_step * made)
         if peer.credit < 1.0:
             return False
-        usual = statistics.median_low([each.size / each.offers for each in known])
-        peer.credit -= max(1.0, size / (LARGE * max(1.0, usual, own_size)))  # into debt: rare ones may be large
+        peer.credit -= is_known
         return True
+
+    def on_answered(self, key: bytes, blocks: int) -> None:
+        """An offer of this peer had so many blocks. It may go into debt for them: rare offers may be large."""
+        if (peer := self._peers.get(key)) is None:
+            return
+        peer.blocks = blocks
+        sizes = [each.blocks for each in self._peers.values() if each.blocks]
+        if len(sizes) >= COMPARED:
+            peer.credit -= max(0.0, blocks / (LARGE * max(statistics.median_low(sizes), self._own_blocks)) - 1.0)
+
+    def on_own_offer(self, blocks: int) -> None:
+        """One of ours had so many."""
+        self._own_blocks = blocks

@@ -139,11 +139,6 @@ class Pacing:
         """Time between two exchanges, by their number of steps."""
         return self.decision.every_steps * self.figures.step_s
 
-    @property
-    def offer_bytes(self) -> float:
-        """About the size of our own offers."""
-        return self.decision.blocks * self._offer_bytes * self._momentum_cost
-
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_steps(self, done: StepsDone, now: float) -> list[Effect]:
