@@ -67,18 +67,18 @@ class Swarm:
 
 
 class Stopwatch:
-    """Adds up the time that some functions take."""
+    """Adds up the time that some functions take, by the wall clock: to ask for CPU time takes as long as they do."""
 
     def __init__(self) -> None:
         self.cpu_s = 0.0
 
     def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def timed(*given: Any) -> Any:
-            began = time.thread_time()
+            began = time.perf_counter()
             try:
                 return function(*given)
             finally:
-                self.cpu_s += time.thread_time() - began
+                self.cpu_s += time.perf_counter() - began
 
         return timed
 

@@ -36,14 +36,14 @@ class CommonSamples:
         self.batches += 1
         return self._on(slice(first, first + size), x, gradient)
 
-    def loss(self, x: NDArray[np.float32], batch: int) -> float:
-        """On the same ones each time. batch: of a step."""
+    def loss(self, x: NDArray[np.float32], batch: int, samples: int = TRIED_ON) -> float:
+        """On the first so many of them. batch: of a step."""
         if not variances_of(self._model):
-            return float(self._model.evaluate(x, self._images[:TRIED_ON], self._labels[:TRIED_ON]).loss)
+            return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
         # As a step finds it. Running statistics fit no model that has just been moved: by them, the mean of two
         # flawless models may be no better than a guess, and honest nodes would refuse each other for good.
         size, unused = min(batch, len(self._labels)), np.zeros_like(x)
-        firsts = range(0, max(1, min(TRIED_ON, len(self._labels)) - size + 1), size)
+        firsts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
         return sum(self._on(slice(first, first + size), x, unused) for first in firsts) / len(firsts)
 
     def _on(self, part: slice, x: NDArray[np.float32], gradient: NDArray[np.float32]) -> float:

@@ -44,8 +44,8 @@ PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: abou
 # As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
 # may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
 COMPARE_SAMPLES = 250
-# A gradient on common samples is found after so many steps, which takes 2 % of their time, and in each of the first.
-SLOPE_EVERY, SLOPES_AT_ONCE = 50, 4
+# A gradient on common samples is found after so many steps, which takes 1.6 % of their time, and in each of the first.
+SLOPE_EVERY, SLOPES_AT_ONCE = 64, 2
 LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
 LOOKED_AT = 0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
@@ -245,7 +245,7 @@ class Trainer:
             common.next_batch(self.x, self.batch, found)
             return found
 
-        self.trust.judge_by(lambda: common.loss(self.x, self.batch), gradient)
+        self.trust.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
     def _on_divergence(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> None:
         """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""

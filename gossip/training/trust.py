@@ -12,6 +12,9 @@
    same way time and again, has unusual data or an aim of its own. A fresh gradient tells which: it is followed only if
    its moves help as much as the others' do.
 
+The last two rules spare a peer whose moves are of the usual length and hardly change the loss, either way. A small
+model soon comes to rest. Each member then pulls to the optimum of its own samples, always the same way, harmlessly.
+
 Peers are compared with those that we have known longest. So new keys, however many, have no say in what is usual, and
 their first moves are tried.
 
@@ -32,9 +35,12 @@ from numpy.typing import NDArray
 
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.moves import WATCHED_EVERY, approach, judge, products
+from gossip.training.common_samples import TRIED_ON
 
 LONGEST = 3.0  # times as long as usual; of honest moves, few outside the first steps are 1.5 times as long
 WORSE, SLIGHT = 1.05, 0.005  # a move is taken back that multiplies the loss by more, and adds more on top
+# A move of a peer that has done no harm is tried on so few samples first, and stays if it does this share of that.
+GLANCE, AT_A_GLANCE = 32, 0.2
 IGNORED, IGNORED_MAX = 4, 4096  # moves of a peer after a harmful one: twice as many after each further one
 JUMP, JUMP_FROM = 5.0, 10  # of our own batch's loss, in standard deviations; and steps until these are known
 KEPT = 8  # moves since our last step that can be taken back: after the last step of a run there are many
@@ -53,6 +59,12 @@ HARMFUL, HOSTILE = 2.5, 4.5
 # A peer is named for such harm only if its model's loss seems to be higher than ours by this share. One that has just
 # joined lags behind, and pulls us back a little with every move: by .1 to .2. With wrong labels it is .5 to .8.
 FAR_WORSE = 0.35
+# It is spared while its model's loss differs from ours by less than this share, and its moves are at most so many times
+# as long as usual. Honest members that train on a small table differ by .01 to .1.
+SAME_LOSS, SAME_LENGTH = 0.1, 1.5
+# After so many moves, one in so many is judged of a peer that insists by less than this above the usual. Without the
+# last condition, five of sixteen members with wrong labels cost 3 points more with Dirichlet(0.3).
+PROVEN_FROM, PROVEN_EVERY, PROVEN_BELOW = 12, 3, 0.02
 STRIKES, CERTAIN_FROM = 4, 25  # harmful moves, or moves that all count, until a peer is named
 # Two cosines, each above that of usual peers: of a peer's moves with its earlier ones, and with the gradient. It is
 # followed in full while one is below its first number, and not at all once both are above the second. Of sixteen nodes,
@@ -64,9 +76,13 @@ OBSTINATE = 0.3  # insistence at which one harmful move is enough to name a peer
 INSISTS_FROM = 3  # moves of a peer until these count
 WATCHED_MAX = 512  # blocks in which a peer's usual move is kept: 64 kB
 WAY_RECENT, COSINE_RECENT = 0.3, 0.1  # weight of a peer's newest move in its usual one, and in its cosines
+DOUBT_LEAST = 0.25  # by either rule, 0 to 1: less is not worth a fresh gradient, and the peer is followed in full
+# Share of the model from which a move of a peer in doubt is tried. Such are those of the final averaging, where any
+# gradient says that to average helps, and no step is left to mend what it spoils.
+WIDE = 0.25
 CHECKED_FIRST, CHECKED_EVERY = 4, 6  # a suspected peer's moves that get a fresh gradient, which costs a step each
 ELDERS, GONE_AFTER = 13, 100  # peers that others are compared with; moves by others until one no longer counts
-USUAL_FOR = 8  # moves by all until what is usual is found anew: that costs more than to judge one
+USUAL_FOR = 16  # moves by all until what is usual is found anew: that costs more than to judge one
 NEW_AFTER, NEW_FOR = 200, 3  # moves by all until a peer that turns up is new; its moves that are tried then
 PEERS_MAX = 256  # that are remembered
 
@@ -123,7 +139,8 @@ class _Peer:
     moved_at: int = 0  # the count of all peers' moves at its last one
     length: float = 0.0  # of its last move, as it wanted to make it
     is_suspect: bool = False  # in its last move
-    moves: int = 0
+    is_proven: bool = False  # after many moves, it was followed in full in the last one that was judged
+    moves: int = 0  # that were judged
     effect: float = 0.0  # mean and variance of what its moves do to the loss, as a share of the loss
     variance: float = 0.0
     share: float = 0.0  # of the model's blocks in its moves, a mean like `effect`
@@ -144,6 +161,11 @@ class _Peer:
         """To first order. A move goes half of the way to its model, in some of the blocks."""
         return 2 * self.effect > FAR_WORSE * self.share
 
+    @property
+    def has_same_loss(self) -> bool:
+        """Likewise, by the root mean square over its moves."""
+        return 2 * math.sqrt(self.effect * self.effect + self.variance) < SAME_LOSS * self.share
+
     def on_move(self, move: Move, slope: NDArray[np.float32]) -> None:
         """slope: float32[all blocks, BLOCK]."""
         stride = -(-len(slope) // WATCHED_MAX)
@@ -162,6 +184,7 @@ class _Peer:
 class _Usual:
     """What the peers that we have known longest do; None where too few of them are known."""
 
+    length: float = 0.0  # the median of their last moves
     insistence: float | None = None  # of the lowest third: a node may have more bad neighbours than the swarm has
     effect: float | None = None  # the median, as are the next two
     variance: float = 0.0
@@ -169,14 +192,15 @@ class _Usual:
 
     @classmethod
     def of(cls, elders: list[_Peer]) -> _Usual:
+        length = _median([each.length for each in elders])
         known = sorted([each.insistence.value for each in elders if each.insistence.count])
         insistence = known[len(known) // 3] if len(known) >= COMPARED else None
         uphill = _median([each.uphill.value for each in elders])
         judged = [each for each in elders if each.moves >= JUDGED_FROM]
         if len(judged) < COMPARED:
-            return cls(insistence, uphill=uphill)
+            return cls(length, insistence, uphill=uphill)
         effect, variance = _median([each.effect for each in judged]), _median([each.variance for each in judged])
-        return cls(insistence, effect, variance, uphill)
+        return cls(length, insistence, effect, variance, uphill)
 
 
 class Trust:
@@ -184,11 +208,11 @@ class Trust:
 
     def __init__(
         self,
-        common_loss: Callable[[], float] | None = None,
+        common_loss: Callable[[int], float] | None = None,
         common_gradient: Callable[[], Vector] | None = None,
         statistics: Sequence[slice] = (),
     ) -> None:
-        """The first two are of x as it is now, on some of the common samples; None without such.
+        """The first two are of x as it is now, on common samples, the loss on so many; None without such.
 
         statistics: where x has running ones. Their blocks count in trials only. They move much further than weights,
         and a gradient has no slope there: honest peers would seem to insist, and to do harm.
@@ -198,7 +222,6 @@ class Trust:
         self.trials = self.checks = self.taken_back = 0
         self._common_loss, self._common_gradient = common_loss, common_gradient
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
-        self._elders: list[_Peer] = []
         self._usual = _Usual()
         self._moves = 0  # of all peers
         self._slope: Vector | None = None  # float32[blocks, BLOCK]: gradient on the common samples, over their loss
@@ -206,7 +229,7 @@ class Trust:
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # of our batches
 
-    def judge_by(self, common_loss: Callable[[], float], common_gradient: Callable[[], Vector]) -> None:
+    def judge_by(self, common_loss: Callable[[int], float], common_gradient: Callable[[], Vector]) -> None:
         """There are common samples now, or other ones."""
         self._common_loss, self._common_gradient = common_loss, common_gradient
 
@@ -258,13 +281,12 @@ class Trust:
         if not (length := move.length):  # nothing could be read
             known = self._peers.get(move.peer, _Peer())  # a failure widens our ranges, and may bring whole blocks
             return 0.0 if known.ignored else self._trust_in(known)
-        peer = self._met(move.peer)
-        before, peer.length = peer.length, length
-        usual = _median([each.length for each in self._elders])
-        if len(self._peers) == 1:
-            usual = before
+        peer, usual = self._met(move.peer, length)
         peer.is_suspect = length > LONGEST * usual or peer.strikes > 0 or peer.on_trial > 0
-        peer.on_trial = max(0, peer.on_trial - 1)
+        is_ordinary = length <= SAME_LENGTH * usual and not peer.is_suspect
+        if is_ordinary and peer.is_proven and self._moves % PROVEN_EVERY:  # it cannot know which ones are judged
+            return 1.0
+        peer.on_trial, peer.is_proven = max(0, peer.on_trial - 1), False
         if self._unjudged is not None:
             move = move.without(self._unjudged)
         if self._slope is not None:
@@ -276,27 +298,31 @@ class Trust:
             return 1.0
         if self._common_loss is None:
             return min(1.0, LONGEST * usual / length)
-        if not (self._insists(peer) or self._harm_of(peer)):
+        doubt = 0.0 if self._is_spared(peer) else max(self._insists(peer), self._harm_of(peer))
+        if doubt < DOUBT_LEAST:
+            peer.is_proven = not doubt and peer.moves >= PROVEN_FROM and self._excess_of(peer) < PROVEN_BELOW
             return 1.0
+        peer.is_suspect |= self._slope is not None and len(move.blocks) >= WIDE * len(self._slope)
         is_due = peer.checked.count < CHECKED_FIRST or peer.moves % CHECKED_EVERY == 0
         if is_due and self._common_gradient is not None:
             self.checks += 1
             peer.checked.add(*products(self._common_gradient().reshape(-1, BLOCK), move.blocks, move.levels, move.by))
         return self._trust_in(peer)
 
-    def _met(self, key: bytes) -> _Peer:
-        """The peer that moves us now."""
+    def _met(self, key: bytes, length: float) -> tuple[_Peer, float]:
+        """The peer that moves us now, by so much, and the usual length. That of our only peer is its last one."""
         peer = self._peers.get(key)
-        is_due = peer is None or self._moves % USUAL_FOR == 0
+        is_due = peer is None or self._moves % USUAL_FOR == 0 or length > LONGEST * self._usual.length
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].moved_at)]
             peer = self._peers[key] = _Peer(on_trial=NEW_FOR if self._moves >= NEW_AFTER else 0)
         self._moves = peer.moved_at = self._moves + 1
+        before, peer.length = peer.length, length
         if is_due:
-            self._elders = [each for each in self._peers.values() if each.moved_at > self._moves - GONE_AFTER][:ELDERS]
-            self._usual = _Usual.of(self._elders)
-        return peer
+            elders = [each for each in self._peers.values() if each.moved_at > self._moves - GONE_AFTER][:ELDERS]
+            self._usual = _Usual.of(elders)
+        return peer, self._usual.length if len(self._peers) > 1 else before
 
     def accepts(self, move: Move, *vectors: Vector) -> bool:
         """Whether a move, which is made, may stay. If not, it is taken back."""
@@ -310,23 +336,35 @@ class Trust:
 
     def _harms(self, move: Move, vectors: tuple[Vector, ...]) -> bool:
         """Try a move that is made. If it raises the loss it is taken back, and its peer gets a strike."""
-        assert self._common_loss is not None
         self.trials += 1
-        peer, loss = self._peers[move.peer], self._common_loss()
-        move.take_from(*vectors)
-        times, plus = GROSS if len(self._peers) < COMPARED else (WORSE, SLIGHT)
-        if loss <= times * self._common_loss() + plus:
-            move.add_to(*vectors)
+        peer = self._peers[move.peer]
+        is_plain = not peer.strikes and self._harm_in(move, vectors[0], GLANCE) <= AT_A_GLANCE
+        if is_plain or self._harm_in(move, vectors[0], TRIED_ON) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
+        move.take_from(*vectors)
         self.taken_back += 1
         peer.ignored = min(IGNORED_MAX, IGNORED << peer.strikes)
         peer.strikes += 1
         return True
 
+    def _harm_in(self, move: Move, x: Vector, samples: int) -> float:
+        """By how much a move, which is made, raises the loss on so many samples: 1 is the most that is put up with."""
+        assert self._common_loss is not None
+        blocks, loss = x.reshape(-1, BLOCK), self._common_loss(samples)
+        moved = blocks[move.blocks]
+        blocks[move.blocks] = moved - move.change
+        without = self._common_loss(samples)
+        blocks[move.blocks] = moved
+        times, plus = GROSS if len(self._peers) < COMPARED else (WORSE, SLIGHT)
+        return (loss - without) / ((times - 1.0) * without + plus)
+
+    def _is_spared(self, peer: _Peer) -> bool:
+        return peer.has_same_loss and peer.length <= SAME_LENGTH * self._usual.length and not peer.strikes
+
     def _trust_in(self, peer: _Peer) -> float:
         """0 to 1, by its moves beside those of others."""
-        if peer.helps:
+        if peer.helps or self._is_spared(peer):
             return 1.0
         trust = 1.0 - self._harm_of(peer)
         if not peer.checked.count or not (insists := self._insists(peer)):
@@ -336,10 +374,14 @@ class Trust:
 
     def _insists(self, peer: _Peer) -> float:
         """0 to 1, by how much its moves repeat themselves."""
+        return _between(self._excess_of(peer), *INSISTS)
+
+    def _excess_of(self, peer: _Peer) -> float:
+        """By how much it insists more than is usual; 0 until that is known."""
         usual = self._usual.insistence
         if peer.moves < INSISTS_FROM or usual is None:
             return 0.0
-        return _between(peer.insistence.value - max(usual, UNLIKE * usual), *INSISTS)
+        return peer.insistence.value - max(usual, UNLIKE * usual)
 
     def _harm_of(self, peer: _Peer) -> float:
         """0 to 1, by the usual effect of its moves on the loss."""

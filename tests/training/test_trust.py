@@ -11,7 +11,7 @@ import gossip
 from gossip.kernels.blocks import BLOCK
 from gossip.sim.workloads import WORKLOADS
 from gossip.training.mixer import Mixer
-from gossip.training.trust import COMPARED, IGNORED, LONGEST, NEW_AFTER, Move, Trust
+from gossip.training.trust import COMPARED, GLANCE, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Move, Trust
 
 BLOCKS = 8
 HONEST = tuple(f"honest {number}".encode() for number in range(5))
@@ -36,7 +36,7 @@ class Bowl:
         self.x /= np.linalg.norm(self.x)
         self.trust = Trust(self.loss)
 
-    def loss(self) -> float:
+    def loss(self, samples: int = 0) -> float:
         return 1.0 + float(np.dot(self.x, self.x))
 
     def move(self, peer: bytes, length: float, way: float = 0.0) -> Move:
@@ -96,7 +96,7 @@ def test_a_move_after_which_our_own_loss_jumps_is_taken_back() -> None:
     assert bowl.trust.taken_back == 1
 
 
-@pytest.mark.parametrize(("loss", "named"), [(2.0, set()), (0.02, {BAD})])
+@pytest.mark.parametrize(("loss", "named"), [(0.2, set()), (0.02, {BAD})])
 def test_who_always_harms_a_little_is_followed_no_more(loss: float, named: set[bytes]) -> None:
     """It is named only where that is much, beside the loss: honest members that had just joined were named."""
     bowl = Bowl()
@@ -114,10 +114,10 @@ def test_who_always_harms_a_little_is_followed_no_more(loss: float, named: set[b
 def test_running_statistics_say_nothing_of_a_peer(statistics: tuple[slice, ...], is_followed: bool) -> None:
     """Their gradient is a difference from the batch's, and an honest peer's may lie on one side of ours for long."""
     bowl = Bowl()
-    bowl.trust = Trust(lambda: 1.0, statistics=statistics)
+    bowl.trust = Trust(lambda samples: 1.0, statistics=statistics)
     gradient = bowl.x.copy()
     gradient[10:20] = 1.0
-    bowl.trust.on_slope(gradient, 1.0)
+    bowl.trust.on_slope(gradient, 0.1)
     for _ in range(30):
         for peer in HONEST:
             bowl.trust.share_of(bowl.move(peer, 0.05))
@@ -170,6 +170,59 @@ def test_who_insists_is_followed_only_if_that_helps(way: float, share: float) ->
         found = bowl.let(bowl.move(BAD, 0.02, way))
     assert found == share
     assert bowl.trust.checks < 15, "each costs a step"
+
+
+@pytest.mark.parametrize(("length", "is_followed"), [(0.02, True), (0.05, False)])
+def test_who_insists_on_what_hardly_changes_the_loss_is_followed(length: float, is_followed: bool) -> None:
+    """As honest members do once a small model has come to rest: unless this one pulls hard."""
+    bowl = Bowl()
+    bowl.trust = Trust(bowl.loss, lambda: 2 * bowl.x)
+    for _ in range(30):
+        bowl.trust.on_slope(2 * bowl.x, 2.0)
+        assert all(bowl.let(bowl.move(peer, 0.02)) == 1.0 for peer in HONEST)
+        found = bowl.let(bowl.move(BAD, length, 0.01))
+    assert found == is_followed
+
+
+def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
+    """Although only some of its moves are judged by then."""
+    bowl = Bowl()
+    bowl.trust = Trust(bowl.loss, lambda: 2 * bowl.x)
+    shares = []
+    for way in [0.0] * 60 + [0.01] * 30:
+        bowl.trust.on_slope(2 * bowl.x, 0.1)
+        for peer in bowl.draw.permutation(5)[: bowl.draw.integers(3, 6)]:
+            bowl.let(bowl.move(HONEST[peer], 0.02))
+        shares.append(bowl.let(bowl.move(BAD, 0.02, way)))
+    assert min(shares[:60]) == 1.0 and max(shares[60 + 5 * PROVEN_EVERY :]) == 0.0
+
+
+def test_a_harmless_long_move_costs_a_glance() -> None:
+    bowl, asked = Bowl(), []
+    bowl.trust = Trust(lambda samples: asked.append(samples) or bowl.loss())
+    for peer in HONEST:
+        bowl.let(bowl.move(peer, 0.01))
+    before = bowl.x.copy()
+    move = bowl.move(BAD, 0.05)
+    assert bowl.let(move) == 1.0
+    assert set(asked) == {GLANCE}
+    assert np.array_equal(bowl.x, before + move.change.ravel())
+
+
+@pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
+def test_a_wide_move_of_a_peer_in_doubt_is_tried_whatever_the_gradient_says(blocks: int, share: float) -> None:
+    """In the final averaging, two members with wrong labels took three points that way."""
+    bowl = Bowl()
+    way, edge = bowl.x.copy(), [np.inf]
+    bowl.trust = Trust(lambda samples: 1.0 + float(bowl.x @ way > edge[0]), lambda: -way)
+    bowl.trust.on_slope(bowl.move(BAD, 1.0).change.ravel(), 0.01)
+    for _ in range(30):
+        for peer in HONEST:
+            bowl.let(bowl.move(peer, 0.02))
+        found = bowl.let(bowl.move(BAD, 0.02, 0.02))
+    assert found == 1.0
+    edge[0] = bowl.x @ way + 1e-3
+    assert bowl.let(move_of(BAD, bowl.move(BAD, 0.02, 0.02).change[:blocks])) == share
 
 
 def test_new_keys_have_no_say_in_what_is_usual() -> None:
