@@ -1,7 +1,7 @@
-"""How long does a new volunteer take from a directory's address to its first exchange?
+"""How long does a new volunteer take from a directory's address to its first exchange, and then to leave?
 
 The volunteer has no compiled kernels and no prepared data. MNIST's files are read from $GOSSIP_DATA, so their download
-(12 MB) is not in the figure. All runs on loopback.
+(12 MB) is not in the figure. It is asked to leave while other programs take all cores. All runs on loopback.
 
     python analysis/bench/first_exchange.py [--priority normal]
 """
@@ -16,7 +16,11 @@ import time
 from pathlib import Path
 
 import psutil
-from lending import GOSSIP, SPEC, Person, wait_until
+from lending import BUSY, GOSSIP, SPEC, Person, wait_until
+
+from gossip.limits import available_cores
+
+SETTLE_S = 5.0
 
 
 def installed_anew(folder: Path) -> str:
@@ -42,7 +46,14 @@ def main() -> None:
         took_s = time.monotonic() - began
         cpu_s = sum(sum(each.cpu_times()[:4]) for each in psutil.Process(process.pid).children(recursive=True))
         print(f"first exchange after {took_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {busy:.0f} % busy before")
+        nodes = psutil.Process(process.pid).children()
+        for number in range(available_cores()):
+            guest.start(f"busy{number}", *BUSY)
+        time.sleep(SETTLE_S)
+        began = time.monotonic()
         process.terminate()
+        psutil.wait_procs(nodes)
+        print(f"on busy cores, its node was gone {time.monotonic() - began:.1f} s after it was told to stop")
         process.wait()
 
 

@@ -25,13 +25,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lending import GOSSIP, PACED, SPEC, Person, wait_until
+from lending import BUSY, GOSSIP, PACED, SPEC, Person, wait_until
 
 from gossip.observe import Event, read_events
 
 FLOODER = (sys.executable, str(Path(__file__).parents[2] / "tests/system/flooding_member.py"))
 KINDS = ("junk", "payloads", "parts", "links", "keys")
-BUSY = ("nice", "-n", "19", sys.executable, "-c", "while True: pass")
 CALM_S = 8.0
 JOIN = "gossip node --join "
 
@@ -71,7 +70,7 @@ def floods(kinds: list[str], seconds: float, folder: Path, stack: contextlib.Exi
     ticket = node.output("node").partition(JOIN)[2].split()[0]
     others.start("peer", *PACED, *GOSSIP, "node", "--join", ticket, "--shard", "1", *own)
     wait_until(lambda: any(status["exchanges"] for status in events_of(node, "status")), "an exchange")
-    others.start("busy", *BUSY)
+    others.start("busy", "nice", "-n", "19", *BUSY)
     calm = partial(during, node, pid, partial(time.sleep, CALM_S))
     after = calm()
     for number, kind in enumerate(kinds, 2):

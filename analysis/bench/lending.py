@@ -15,6 +15,7 @@ from typing import Any
 
 GOSSIP = (sys.executable, "-m", "gossip")
 PACED = (sys.executable, str(Path(__file__).parents[2] / "tests/system/paced.py"))  # steps of 10 ms at little work
+BUSY = (sys.executable, "-c", "while True: pass")  # takes a core
 SPEC = """name = "digits"
 seed = {seed}
 [data]

@@ -28,7 +28,7 @@ def take_last_place(process: psutil.Process) -> None:
     """
     for take in (
         lambda: process.nice(LOWEST),
-        lambda: _last_of_sessions(process.pid),
+        lambda: _nice_session(process.pid, LOWEST),
         lambda: process.ionice(psutil.IOPRIO_CLASS_IDLE),
         lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
     ):
@@ -36,9 +36,18 @@ def take_last_place(process: psutil.Process) -> None:
             take()
 
 
-def _last_of_sessions(pid: int) -> None:
+def give_time_to_leave(pid: int) -> None:
+    """Let a process in the last place share busy cores with other sessions again, so that its memory is soon free.
+
+    Of all that `take_last_place` does, only this can be undone without privileges.
+    """
+    with contextlib.suppress(OSError, AttributeError):  # not on this system, or it has ended
+        _nice_session(pid, 0)
+
+
+def _nice_session(pid: int, nice: int) -> None:
     if os.getsid(pid) == pid:  # else it shares its session with programs of the user's
-        Path(f"/proc/{pid}/autogroup").write_text(f"{LOWEST}", encoding="ascii")
+        Path(f"/proc/{pid}/autogroup").write_text(f"{nice}", encoding="ascii")
 
 
 class Share:

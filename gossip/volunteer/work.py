@@ -19,7 +19,7 @@ from gossip.live.join import ADVICE
 from gossip.places.attached import AttachedProcesses, tell
 from gossip.places.processes import error_in, last_lines
 from gossip.volunteer.doing import State
-from gossip.volunteer.modesty import Share, keep_to, take_last_place
+from gossip.volunteer.modesty import Share, give_time_to_leave, keep_to, take_last_place
 from gossip.volunteer.surroundings import FULL_REPORTS
 from gossip.volunteer.traffic import Book, Meter
 from gossip.volunteer.trainings import Training
@@ -112,6 +112,7 @@ class Work:
         if not self.why_left:
             self.why_left, self._end_at = why, time.monotonic() + LEAVE_WITHIN_S
             self._share.end()
+            give_time_to_leave(self.pid)
             with contextlib.suppress(ProcessLookupError):  # it has just ended
                 os.killpg(self.pid, signal.SIGTERM)  # those that compile for it, too
 

@@ -7,13 +7,14 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import cast
 
 import psutil
 import pytest
 
-from gossip.volunteer.modesty import Share, keep_to, take_last_place
+from gossip.volunteer.modesty import Share, give_time_to_leave, keep_to, take_last_place
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
@@ -31,10 +32,14 @@ def test_everybody_else_comes_first() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
 def test_other_sessions_come_first() -> None:
-    """Their processes would get as much as ours otherwise."""
+    """Their processes would get as much as ours otherwise, as they do again while it leaves."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         take_last_place(psutil.Process(process.pid))
         assert Path(f"/proc/{process.pid}/autogroup").read_text().split()[-2:] == ["nice", "19"]
+        deadline = time.monotonic() + 10
+        while not Path(f"/proc/{process.pid}/autogroup").read_text().endswith("nice 0\n"):
+            assert time.monotonic() < deadline
+            give_time_to_leave(process.pid)  # without privileges, the kernel takes ten such changes a second
         process.communicate()
 
 
