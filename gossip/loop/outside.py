@@ -92,7 +92,8 @@ class Loop:
             self.x, OwnMoments(momentum, squares), everything, seed=seed, shares_momentum=has_momentum
         )
         self.replica.mixer.variances = RunningVariances(model.running_variances)
-        self.replica.mixer.trust = Trust()  # no samples are known here: long moves are cut, and that is all
+        self._statistics = [part for parts in model.running_variances for part in parts]
+        self.replica.mixer.trust = Trust(statistics=self._statistics)  # without samples it only cuts long moves
         self._pull = self.replica.mixer.pull = SteadyPull(self.replica.mixer.n_blocks)
         self.lock = threading.Lock()  # of x
         self._caught_up = threading.Condition(self.lock)  # see `pause`
@@ -198,6 +199,7 @@ class Loop:
 
     def take_mean(self) -> None:
         """Give the model what x is: the swarm's model, or at the end the members' mean. Call it with the lock held."""
+        self.replica.mixer.variances.mend(self.x)
         for mirror in self._mirrors:
             if mirror is not self._squares:  # nobody gives them away: they are our own
                 mirror.give()
@@ -333,8 +335,7 @@ class Loop:
         if self.is_alone or self._has_lost_member or self._pull.are_data_alike:
             mixer.correction, self._has_lost_member = None, False
         elif mixer.correction is None and self._pull.value > STEADY_ABOVE:
-            statistics = [part for parts in self._model.running_variances for part in parts]
-            mixer.correction = DriftCorrection(mixer.n_blocks, self.fresh_at, statistics)
+            mixer.correction = DriftCorrection(mixer.n_blocks, self.fresh_at, self._statistics)
         self._correction = mixer.correction
 
     def on_member_gone(self) -> None:

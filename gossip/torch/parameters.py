@@ -40,7 +40,13 @@ def user_model(model: nn.Module, optimizer: Optimizer, loss: Callable[[], float]
     coefficient = _momentum_coefficient(optimizer)
     names = [f"{name} {_shape(each)}" for name, each in itertools.chain(trained.items(), statistics.items())]
     frozen = [each for each in model.parameters() if not each.requires_grad]
-    numbers = Tensors(_finder(model, list(trained.values()), list(statistics)), apart=len(trained))
+    variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
+
+    def at_least(rows: Rows) -> torch.Tensor | None:
+        """A change is some steps old, and a variance may have shrunk since. Below 0, an evaluation would give NaN."""
+        return rows.of(numbers.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
+
+    numbers: Tensors = Tensors(_finder(model, list(trained.values()), list(statistics)), len(trained), at_least)
     return UserModel(
         names=(*_shortened(names), *([f"frozen parameters {_digest(frozen)}"] if frozen else [])),
         numbers=numbers,

@@ -49,7 +49,7 @@ class Tensors:
     ) -> None:
         """find: returns the tensors as they are now, always as many and of the same shapes. apart: the number of the
         first one that must not share a block with those before it, since a block is rounded by its largest number.
-        least: for some rows, the values that a change must not take them below; None for no limit.
+        least: for some rows, the values that a change must not take them below, asked before it; None for no limit.
         """
         self._least = least
         self._find = find
@@ -95,9 +95,10 @@ class Tensors:
             return
         sums = own if own[0].element_size() >= 4 else [part.float() for part in own]
         if change.any():
+            limits = [self._least(part) for part in self._parts[piece]]
             for part, exact, given in zip(own, sums, _split(torch.from_numpy(change), own), strict=True):
                 exact.add_(given.to(part.device))
-            self._bound(piece, sums)
+            _bound(sums, limits)
             if sums is not own:
                 for part, exact in zip(own, sums, strict=True):
                     part.copy_(exact)
@@ -138,7 +139,7 @@ class Tensors:
         sums = _split(exact, own)
         for part, total in zip(own, sums, strict=True):
             total.add_(part)
-        self._bound(piece, sums)
+        _bound(sums, [self._least(part) for part in self._parts[piece]])
         for part, total in zip(own, sums, strict=True):
             part.copy_(total)
         download = torch.empty(given.shape, pin_memory=True)
@@ -149,14 +150,15 @@ class Tensors:
         exact.record_stream(copying)
         return _UnderWay([download], own[0].dtype, event)
 
-    def _bound(self, piece: int, sums: Sequence[torch.Tensor]) -> None:
-        for part, total in zip(self._parts[piece], sums, strict=True):
-            if (least := self._least(part)) is not None:
-                total.clamp_(min=least)
-
     def _own(self, piece: int) -> list[torch.Tensor]:
         """The parts of the user's tensors that lie in this piece. To be used without gradients."""
         return [part.of(self._tensors[part.tensor]) for part in self._parts[piece]]
+
+
+def _bound(sums: Sequence[torch.Tensor], limits: Sequence[torch.Tensor | None]) -> None:
+    for total, least in zip(sums, limits, strict=True):
+        if least is not None:
+            total.clamp_(min=least)
 
 
 def _split(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:

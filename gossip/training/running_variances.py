@@ -29,6 +29,10 @@ class RunningVariances:
         )
         self._before = self._added = np.zeros(0, np.float32)
 
+    def mend(self, x: Vector) -> None:
+        """Exchanges may have rounded a variance to below 0: it is 0 then."""
+        x[self._variances] = np.maximum(x[self._variances], 0.0)
+
     def widened(self, x: Vector) -> contextlib.AbstractContextManager[None]:
         """Inside the context an exchange moves x. On leaving it, x has the variances that belong to its new means."""
         return self._widened(x) if self._means.size else contextlib.nullcontext()

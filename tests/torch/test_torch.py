@@ -142,6 +142,18 @@ def test_where_running_variances_are() -> None:
     assert found.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_an_old_change_leaves_a_running_variance_above_zero(dtype: Any) -> None:
+    """With unlike data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
+    model = torch.nn.BatchNorm1d(2, dtype=dtype)
+    mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).numbers, 512)
+    mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
+    model.running_var[0] = 0.25
+    mirror.refresh()
+    assert model.running_var.tolist() == mirror.copy[258:260].tolist() == [0.125, 0.625]
+    assert model.running_mean.tolist() == [-0.375, -0.375]
+
+
 def test_small_tensors_share_a_piece() -> None:
     """Each copy costs a tenth of a millisecond, and a step of a small network takes 4."""
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]

@@ -45,3 +45,9 @@ def test_where_a_model_has_them() -> None:
     assert [(x[means].size, x[variances].size) for means, variances in model.running_variances] == [(16, 16), (8, 8)]
     for means, variances in model.running_variances:
         assert not x[means].any() and (x[variances] == 1).all()
+
+
+def test_a_variance_that_was_rounded_to_below_zero_is_mended() -> None:
+    x = np.array([-1.0, -1.0, -0.01, 2.0, -1.0], np.float32)
+    RunningVariances([(slice(0, 2), slice(2, 4))]).mend(x)
+    assert x.tolist() == [-1.0, -1.0, 0.0, 2.0, -1.0]
