@@ -70,7 +70,7 @@ class Stopwatch:
     """Adds up the time that some functions take, by the wall clock: to ask for CPU time takes as long as they do."""
 
     def __init__(self) -> None:
-        self.cpu_s = 0.0
+        self.seconds = 0.0
 
     def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def timed(*given: Any) -> Any:
@@ -78,7 +78,7 @@ class Stopwatch:
             try:
                 return function(*given)
             finally:
-                self.cpu_s += time.perf_counter() - began
+                self.seconds += time.perf_counter() - began
 
         return timed
 
@@ -117,7 +117,7 @@ def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str
         defence = Stopwatch()
         for owner, name in DEFENCE:
             changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
-        began = time.process_time()
+        began, began_cpu = time.perf_counter(), time.process_time()
         try:
             run = gossip.simulate(
                 experiment_of(setting, seed, RATE),
@@ -132,12 +132,12 @@ def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str
         except GossipError as error:
             print(f"{attack}, {bad} of {swarm.nodes}, {split}: {error}", file=sys.stderr)
             return {"accuracy_mean": 0.0}
-    cpu_s = time.process_time() - began
+    took_s, cpu_s = time.perf_counter() - began, time.process_time() - began_cpu
     found = {
         "accuracy_mean": run.result["accuracy_mean"] or 0.0,
         "mb": statistics.fmean(node["bytes_sent"] for node in run.result["nodes"]) / 1e6,
         "cpu_s": cpu_s,
-        "defence_cpu_share": defence.cpu_s / (cpu_s - defence.cpu_s),
+        "defence_cpu_share": defence.seconds / (took_s - defence.seconds),
     }
     return found | ({"backdoor_share": run.result["backdoor_share"]} if attack == "backdoor" else {})
 

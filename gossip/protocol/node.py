@@ -375,9 +375,10 @@ class Node:
         )
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
-        self.credit.on_own_offer(event.blocks)
+        if share := self.exchanges.share_of(event.exchange_id):
+            self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
         peer = self.exchanges.peer_of(event.exchange_id)
-        if peer is not None and self.phase == Phase.SETTLING and self.exchanges.share_of(event.exchange_id) == 1.0:
+        if peer is not None and self.phase == Phase.SETTLING and share == 1.0:
             if event.failed < event.blocks:
                 self.life.settling.on_averaged(peer, now, has_answered=False)
             self.life.settling.on_mixed(event.distance, event.blocks, event.failed)

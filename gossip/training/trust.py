@@ -106,7 +106,10 @@ class Move(NamedTuple):
     def without(self, blocks: NDArray[np.int64]) -> Move:
         """The same in all other blocks."""
         kept = ~np.isin(self.blocks, blocks)
-        return self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
+        rest = self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
+        if kept.all():
+            return rest
+        return rest._replace(length=float(np.sqrt(np.mean(np.square(rest.change)))) if kept.any() else 0.0)
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
@@ -214,8 +217,8 @@ class Trust:
     ) -> None:
         """The first two are of x as it is now, on common samples, the loss on so many; None without such.
 
-        statistics: where x has running ones. Their blocks count in trials only. They move much further than weights,
-        and a gradient has no slope there: honest peers would seem to insist, and to do harm.
+        statistics: where x has running ones. Their blocks count for trials only. They move much further than weights,
+        and a gradient has no slope there: honest peers would seem to insist, and to do harm, and would be cut.
         """
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._unjudged = np.concatenate(spans) if spans else None
@@ -281,14 +284,16 @@ class Trust:
         if not (length := move.length):  # nothing could be read
             known = self._peers.get(move.peer, _Peer())  # a failure widens our ranges, and may bring whole blocks
             return 0.0 if known.ignored else self._trust_in(known)
+        if self._unjudged is not None:
+            move = move.without(self._unjudged)
+        if self._common_loss is None and not (length := move.length):
+            return 1.0
         peer, usual = self._met(move.peer, length)
         peer.is_suspect = length > LONGEST * usual or peer.strikes > 0 or peer.on_trial > 0
         is_ordinary = length <= SAME_LENGTH * usual and not peer.is_suspect
-        if is_ordinary and peer.is_proven and self._moves % PROVEN_EVERY:  # it cannot know which ones are judged
+        if is_ordinary and peer.is_proven and self._moves % PROVEN_EVERY:
             return 1.0
         peer.on_trial, peer.is_proven = max(0, peer.on_trial - 1), False
-        if self._unjudged is not None:
-            move = move.without(self._unjudged)
         if self._slope is not None:
             peer.on_move(move, self._slope)
         if peer.ignored:
@@ -356,6 +361,8 @@ class Trust:
         blocks[move.blocks] = moved - move.change
         without = self._common_loss(samples)
         blocks[move.blocks] = moved
+        if loss <= without:  # also where it mends a loss that was infinite
+            return 0.0
         times, plus = GROSS if len(self._peers) < COMPARED else (WORSE, SLIGHT)
         return (loss - without) / ((times - 1.0) * without + plus)
 

@@ -82,6 +82,19 @@ def test_without_common_samples_a_long_move_is_cut() -> None:
     assert bowl.let(bowl.move(BAD, 0.1)) == 1.0, "most say that we are far away, so we are"
 
 
+def test_running_statistics_do_not_make_a_move_long() -> None:
+    """With unlike data they were 95 % of the moves that were cut, and the weights beside them were cut too."""
+    bowl = Bowl()
+    bowl.trust = Trust(statistics=(slice(0, BLOCK),))
+    for peer in HONEST:
+        bowl.let(bowl.move(peer, 0.01))
+    for length, share in ((0.01, 1.0), (0.1, LONGEST / 10)):
+        change = bowl.move(BAD, length).change
+        change[0] = 1.0
+        assert bowl.let(move_of(BAD, change)) == pytest.approx(share, rel=0.05)
+    assert bowl.let(move_of(BAD, change[:1])) == 1.0
+
+
 def test_a_move_after_which_our_own_loss_jumps_is_taken_back() -> None:
     """One that is as long as any other, and too clever for the first look."""
     bowl = Bowl()

@@ -41,7 +41,7 @@ class OfferCredit:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._peers: OrderedDict[bytes, _Peer] = OrderedDict()
-        self._own_blocks = 0
+        self._own_blocks = 0.0
 
     def covers(self, key: bytes) -> bool:
         """Counts an offer of this peer. Returns whether to answer it."""
@@ -74,6 +74,6 @@ class OfferCredit:
         if len(sizes) >= COMPARED:
             peer.credit -= max(0.0, blocks / (LARGE * max(statistics.median_low(sizes), self._own_blocks)) - 1.0)
 
-    def on_own_offer(self, blocks: int) -> None:
-        """One of ours had so many."""
+    def on_own_offer(self, blocks: float) -> None:
+        """Ours have so many where the partner's line does not make them smaller."""
         self._own_blocks = blocks
