@@ -29,12 +29,13 @@ from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.kernels.ranges import RANGE_FIRST, RANGES
+from gossip.training.conduct import Move
 from gossip.training.drift import DriftCorrection
 from gossip.training.frozen import Frozen
 from gossip.training.likeness import SteadyPull, displacement
 from gossip.training.running_variances import RunningVariances
 from gossip.training.second_moments import SecondMoments
-from gossip.training.trust import Move, Trust
+from gossip.training.trust import Trust
 from gossip.training.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks, quantised
 
 # Added to a block's score for each exchange since it was last mixed, so that of blocks with equal drift (all 0 in the

@@ -2,9 +2,9 @@
 
 1. A suspicious move is tried: we measure the loss on some common samples with it and without. A move that raises the
    loss is taken back, and its peer is ignored for a while, each time for longer. Suspicious are moves after which the
-   loss of our own next batch jumps, and moves that are much longer than usual. What is usual the peers say, each with
-   its last one: at any time honest moves are about equally long, and as long as half of the peers are honest, the
-   others cannot shift the median.
+   loss of our own next batch jumps, moves that are much longer than usual, and wide ones of a peer in doubt. What is
+   usual the peers say, each with its last one: at any time honest moves are about equally long, and as long as half of
+   the peers are honest, the others cannot shift the median.
 2. A peer whose moves raise the loss a little, but always, is followed less and less, and at last not at all. By how
    much tells the gradient on the common samples, to first order: one product a move. Each peer is compared with the
    others, since with unlike data any move may look bad to a node.
@@ -27,15 +27,24 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.moves import WATCHED_EVERY, approach, judge, products
+from gossip.kernels.moves import approach, products
 from gossip.training.common_samples import TRIED_ON
+from gossip.training.conduct import (
+    CHECKED_FIRST,
+    COMPARED,
+    HELPS,
+    JUDGED_FROM,
+    RECENT,
+    Conduct,
+    Move,
+    Usual,
+    Vector,
+    smoothed,
+)
 
 LONGEST = 3.0  # times as long as usual; of honest moves, few outside the first steps are 1.5 times as long
 WORSE, SLIGHT = 1.05, 0.005  # a move is taken back that multiplies the loss by more, and adds more on top
@@ -45,23 +54,15 @@ IGNORED, IGNORED_MAX = 4, 4096  # moves of a peer after a harmful one: twice as 
 JUMP, JUMP_FROM = 5.0, 10  # of our own batch's loss, in standard deviations; and steps until these are known
 KEPT = 8  # moves since our last step that can be taken back: after the last step of a run there are many
 OWN_RECENT = 0.05  # weight of our newest batch in its usual loss
-RECENT = 0.03  # weight of a peer's newest move in its usual effect, once it has made 1 / RECENT of them
-JUDGED_FROM = 6  # moves of a peer until its effect counts
-# Peers that must be known before they are compared. Among fewer, one with unlike data looks like one that does harm:
-# four members with three digits each would end 2 points lower. Until then a move is taken back only for gross harm:
-# where the loss with it is above GROSS[0] times that without, plus GROSS[1].
-COMPARED, GROSS = 4, (1.5, 1.0)
+# Until COMPARED peers are known, a move is taken back only for gross harm: where the loss with it is above GROSS[0]
+# times that without, plus GROSS[1].
+GROSS = 1.5, 1.0
 # By how much a peer may usually raise the loss, and do so more than the median peer, in standard errors: up to the
 # first number it is followed like any other, from the second one on not at all. In 1,500 steps of eight honest nodes
 # the worst pair reached 3.2 with like data, and .5 with Dirichlet(0.3). To be compared with the others alone is not
 # enough: nodes with unlike data lower the loss by so different amounts that some were 8 above the median.
 HARMFUL, HOSTILE = 2.5, 4.5
-# A peer is named for such harm only if its model's loss seems to be higher than ours by this share. One that has just
-# joined lags behind, and pulls us back a little with every move: by .1 to .2. With wrong labels it is .5 to .8.
-FAR_WORSE = 0.35
-# It is spared while its model's loss differs from ours by less than this share, and its moves are at most so many times
-# as long as usual. Honest members that train on a small table differ by .01 to .1.
-SAME_LOSS, SAME_LENGTH = 0.1, 1.5
+SAME_LENGTH = 1.5  # times as long as usual, at most, are the moves of a peer that is spared
 # After so many moves, one in so many is judged of a peer that insists by less than this above the usual. Without the
 # last condition, five of sixteen members with wrong labels cost 3 points more with Dirichlet(0.3).
 PROVEN_FROM, PROVEN_EVERY, PROVEN_BELOW = 12, 3, 0.02
@@ -70,140 +71,18 @@ STRIKES, CERTAIN_FROM = 4, 25  # harmful moves, or moves that all count, until a
 # followed in full while one is below its first number, and not at all once both are above the second. Of sixteen nodes,
 # most honest ones are within .03 in both; those with wrong labels insist by .1, those that shift all weights by .25.
 INSISTS, UNHELPFUL = (0.06, 0.1), (0.01, 0.035)
-HELPS = -0.04  # the second cosine, from which on a peer helps enough, however much more others do
 UNLIKE = 1.5  # times the usual insistence is no excess: with a class each, honest peers have .1 to .24
 OBSTINATE = 0.3  # insistence at which one harmful move is enough to name a peer; who pulls one way has .4 to .6
 INSISTS_FROM = 3  # moves of a peer until these count
-WATCHED_MAX = 512  # blocks in which a peer's usual move is kept: 64 kB
-WAY_RECENT, COSINE_RECENT = 0.3, 0.1  # weight of a peer's newest move in its usual one, and in its cosines
 DOUBT_LEAST = 0.25  # by either rule, 0 to 1: less is not worth a fresh gradient, and the peer is followed in full
 # Share of the model from which a move of a peer in doubt is tried. Such are those of the final averaging, where any
 # gradient says that to average helps, and no step is left to mend what it spoils.
 WIDE = 0.25
-CHECKED_FIRST, CHECKED_EVERY = 4, 6  # a suspected peer's moves that get a fresh gradient, which costs a step each
+CHECKED_EVERY = 6  # after its first ones, of a doubted peer's moves one in so many gets a fresh gradient: a step each
 ELDERS, GONE_AFTER = 13, 100  # peers that others are compared with; moves by others until one no longer counts
 USUAL_FOR = 16  # moves by all until what is usual is found anew: that costs more than to judge one
 NEW_AFTER, NEW_FOR = 200, 3  # moves by all until a peer that turns up is new; its moves that are tried then
 PEERS_MAX = 256  # that are remembered
-
-Vector = NDArray[np.float32]
-
-
-class Move(NamedTuple):
-    """What an exchange with a peer adds to blocks, int32[n]: levels, int8[n, BLOCK], times by, float32[n]."""
-
-    peer: bytes
-    blocks: NDArray[np.int32]
-    levels: NDArray[np.int8]
-    by: NDArray[np.float32]
-    length: float  # root mean square over the coordinates, as the peer wanted the move
-
-    @property
-    def change(self) -> NDArray[np.float32]:
-        """float32[n, BLOCK]."""
-        return self.levels * self.by[:, None]
-
-    def without(self, blocks: NDArray[np.int64]) -> Move:
-        """The same in all other blocks."""
-        kept = ~np.isin(self.blocks, blocks)
-        rest = self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
-        if kept.all():
-            return rest
-        return rest._replace(length=float(np.sqrt(np.mean(np.square(rest.change)))) if kept.any() else 0.0)
-
-    def add_to(self, *vectors: Vector) -> None:
-        for vector in vectors:
-            vector.reshape(-1, BLOCK)[self.blocks] += self.change
-
-    def take_from(self, *vectors: Vector) -> None:
-        for vector in vectors:
-            vector.reshape(-1, BLOCK)[self.blocks] -= self.change
-
-
-@dataclass(slots=True)
-class _Cosine:
-    """A recent mean of cosines."""
-
-    doubt: int = 0  # it begins as if so many had been 0
-    value: float = 0.0
-    count: int = 0
-
-    def add(self, product: float, squares: float) -> None:
-        """Of two vectors: their product, and that of their squared lengths."""
-        if 0.0 < squares < math.inf:
-            self.count += 1
-            weight = max(COSINE_RECENT, 1 / (self.count + self.doubt))
-            self.value += weight * (product / math.sqrt(squares) - self.value)
-
-
-@dataclass(slots=True)
-class _Peer:
-    on_trial: int = 0  # so many moves from here on
-    moved_at: int = 0  # the count of all peers' moves at its last one
-    length: float = 0.0  # of its last move, as it wanted to make it
-    is_suspect: bool = False  # in its last move
-    is_proven: bool = False  # after many moves, it was followed in full in the last one that was judged
-    moves: int = 0  # that were judged
-    effect: float = 0.0  # mean and variance of what its moves do to the loss, as a share of the loss
-    variance: float = 0.0
-    share: float = 0.0  # of the model's blocks in its moves, a mean like `effect`
-    strikes: int = 0  # harmful moves, less those that turned out to be harmless
-    ignored: int = 0  # so many moves from here on
-    way: NDArray[np.float32] | None = None  # its usual move, in the coordinates that are watched
-    insistence: _Cosine = field(default_factory=lambda: _Cosine(doubt=2))  # of its moves with `way`
-    uphill: _Cosine = field(default_factory=_Cosine)  # with the gradient that we have anyway
-    checked: _Cosine = field(default_factory=_Cosine)  # with fresh ones
-
-    @property
-    def helps(self) -> bool:
-        """Whether fresh gradients clear it. By old ones, a fast member with a class of its own may seem to do harm."""
-        return self.checked.count >= CHECKED_FIRST and self.checked.value < HELPS
-
-    @property
-    def is_far_worse(self) -> bool:
-        """To first order. A move goes half of the way to its model, in some of the blocks."""
-        return 2 * self.effect > FAR_WORSE * self.share
-
-    @property
-    def has_same_loss(self) -> bool:
-        """Likewise, by the root mean square over its moves."""
-        return 2 * math.sqrt(self.effect * self.effect + self.variance) < SAME_LOSS * self.share
-
-    def on_move(self, move: Move, slope: NDArray[np.float32]) -> None:
-        """slope: float32[all blocks, BLOCK]."""
-        stride = -(-len(slope) // WATCHED_MAX)
-        if self.way is None:
-            self.way = np.zeros_like(slope[::stride, ::WATCHED_EVERY])
-        effect, squares, again, both = judge(slope, self.way, stride, WAY_RECENT, move.blocks, move.levels, move.by)
-        self.moves += 1
-        weight = max(RECENT, 1 / self.moves)
-        self.effect, self.variance = _smoothed(self.effect, self.variance, effect, weight)
-        self.share += weight * (len(move.blocks) / len(slope) - self.share)
-        self.uphill.add(effect, squares)
-        self.insistence.add(again, both)
-
-
-@dataclass(frozen=True, slots=True)
-class _Usual:
-    """What the peers that we have known longest do; None where too few of them are known."""
-
-    length: float = 0.0  # the median of their last moves
-    insistence: float | None = None  # of the lowest third: a node may have more bad neighbours than the swarm has
-    effect: float | None = None  # the median, as are the next two
-    variance: float = 0.0
-    uphill: float = 0.0
-
-    @classmethod
-    def of(cls, elders: list[_Peer]) -> _Usual:
-        length = _median([each.length for each in elders])
-        known = sorted([each.insistence.value for each in elders if each.insistence.count])
-        insistence = known[len(known) // 3] if len(known) >= COMPARED else None
-        uphill = _median([each.uphill.value for each in elders])
-        judged = [each for each in elders if each.moves >= JUDGED_FROM]
-        if len(judged) < COMPARED:
-            return cls(length, insistence, uphill=uphill)
-        effect, variance = _median([each.effect for each in judged]), _median([each.variance for each in judged])
-        return cls(length, insistence, effect, variance, uphill)
 
 
 class Trust:
@@ -224,8 +103,8 @@ class Trust:
         self._unjudged = np.concatenate(spans) if spans else None
         self.trials = self.checks = self.taken_back = 0
         self._common_loss, self._common_gradient = common_loss, common_gradient
-        self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
-        self._usual = _Usual()
+        self._peers: dict[bytes, Conduct] = {}  # in the order in which we met them
+        self._usual = Usual()
         self._moves = 0  # of all peers
         self._slope: Vector | None = None  # float32[blocks, BLOCK]: gradient on the common samples, over their loss
         self._since_step: deque[Move] = deque(maxlen=KEPT)
@@ -244,7 +123,7 @@ class Trust:
         """
         return {key for key, peer in self._peers.items() if peer.strikes >= STRIKES or self._is_hostile(peer)}
 
-    def _is_hostile(self, peer: _Peer) -> bool:
+    def _is_hostile(self, peer: Conduct) -> bool:
         if peer.moves < CERTAIN_FROM or self._trust_in(peer):
             return False
         if peer.strikes > 0 and peer.insistence.value > OBSTINATE:
@@ -270,7 +149,7 @@ class Trust:
             return True
         self._steps += 1
         weight = max(OWN_RECENT, 1 / self._steps)
-        self._own_loss, self._own_variance = _smoothed(self._own_loss, self._own_variance, loss, weight)
+        self._own_loss, self._own_variance = smoothed(self._own_loss, self._own_variance, loss, weight)
         return False
 
     def forget_moves(self) -> None:
@@ -282,7 +161,7 @@ class Trust:
     def share_of(self, move: Move) -> float:
         """How much of a move, which is made, may stay: 0 to 1."""
         if not (length := move.length):  # nothing could be read
-            known = self._peers.get(move.peer, _Peer())  # a failure widens our ranges, and may bring whole blocks
+            known = self._peers.get(move.peer, Conduct())  # a failure widens our ranges, and may bring whole blocks
             return 0.0 if known.ignored else self._trust_in(known)
         if self._unjudged is not None:
             move = move.without(self._unjudged)
@@ -314,19 +193,19 @@ class Trust:
             peer.checked.add(*products(self._common_gradient().reshape(-1, BLOCK), move.blocks, move.levels, move.by))
         return self._trust_in(peer)
 
-    def _met(self, key: bytes, length: float) -> tuple[_Peer, float]:
+    def _met(self, key: bytes, length: float) -> tuple[Conduct, float]:
         """The peer that moves us now, by so much, and the usual length. That of our only peer is its last one."""
         peer = self._peers.get(key)
         is_due = peer is None or self._moves % USUAL_FOR == 0 or length > LONGEST * self._usual.length
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].moved_at)]
-            peer = self._peers[key] = _Peer(on_trial=NEW_FOR if self._moves >= NEW_AFTER else 0)
+            peer = self._peers[key] = Conduct(on_trial=NEW_FOR if self._moves >= NEW_AFTER else 0)
         self._moves = peer.moved_at = self._moves + 1
         before, peer.length = peer.length, length
         if is_due:
             elders = [each for each in self._peers.values() if each.moved_at > self._moves - GONE_AFTER][:ELDERS]
-            self._usual = _Usual.of(elders)
+            self._usual = Usual.of(elders)
         return peer, self._usual.length if len(self._peers) > 1 else before
 
     def accepts(self, move: Move, *vectors: Vector) -> bool:
@@ -366,10 +245,10 @@ class Trust:
         times, plus = GROSS if len(self._peers) < COMPARED else (WORSE, SLIGHT)
         return (loss - without) / ((times - 1.0) * without + plus)
 
-    def _is_spared(self, peer: _Peer) -> bool:
+    def _is_spared(self, peer: Conduct) -> bool:
         return peer.has_same_loss and peer.length <= SAME_LENGTH * self._usual.length and not peer.strikes
 
-    def _trust_in(self, peer: _Peer) -> float:
+    def _trust_in(self, peer: Conduct) -> float:
         """0 to 1, by its moves beside those of others."""
         if peer.helps or self._is_spared(peer):
             return 1.0
@@ -379,18 +258,18 @@ class Trust:
         usual = max(HELPS, self._usual.uphill)
         return min(trust, 1.0 - insists * _between(peer.checked.value - usual, *UNHELPFUL))
 
-    def _insists(self, peer: _Peer) -> float:
+    def _insists(self, peer: Conduct) -> float:
         """0 to 1, by how much its moves repeat themselves."""
         return _between(self._excess_of(peer), *INSISTS)
 
-    def _excess_of(self, peer: _Peer) -> float:
+    def _excess_of(self, peer: Conduct) -> float:
         """By how much it insists more than is usual; 0 until that is known."""
         usual = self._usual.insistence
         if peer.moves < INSISTS_FROM or usual is None:
             return 0.0
         return peer.insistence.value - max(usual, UNLIKE * usual)
 
-    def _harm_of(self, peer: _Peer) -> float:
+    def _harm_of(self, peer: Conduct) -> float:
         """0 to 1, by the usual effect of its moves on the loss."""
         if peer.moves < JUDGED_FROM or peer.effect <= 0.0 or self._usual.effect is None:
             return 0.0
@@ -398,17 +277,6 @@ class Trust:
         return _between((peer.effect - max(0.0, self._usual.effect)) / max(error, 1e-12), HARMFUL, HOSTILE)
 
 
-def _median(values: list[float]) -> float:
-    """The lower one, of at least one value."""
-    return sorted(values)[(len(values) - 1) // 2]
-
-
 def _between(value: float, low: float, high: float) -> float:
     """0 up to `low` and for NaN, 1 from `high` on."""
     return min(1.0, (value - low) / (high - low)) if value > low else 0.0
-
-
-def _smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:
-    """Both after another value of this weight."""
-    off = value - mean
-    return mean + weight * off, (1 - weight) * (variance + weight * off * off)

@@ -15,8 +15,8 @@ from gossip.models.model import build_model
 from gossip.spec.members_data import parcel
 from gossip.spec.sections import TrainSpec
 from gossip.training.common_samples import SAMPLES_MAX, Gifts
+from gossip.training.conduct import Move
 from gossip.training.trainer import Trainer
-from gossip.training.trust import Move
 
 
 def gifts_of(classes: int, *members: list[int]) -> Gifts:

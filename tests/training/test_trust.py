@@ -10,8 +10,9 @@ import pytest
 import gossip
 from gossip.kernels.blocks import BLOCK
 from gossip.sim.workloads import WORKLOADS
+from gossip.training.conduct import COMPARED, Move
 from gossip.training.mixer import Mixer
-from gossip.training.trust import COMPARED, GLANCE, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Move, Trust
+from gossip.training.trust import GLANCE, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Trust
 
 BLOCKS = 8
 HONEST = tuple(f"honest {number}".encode() for number in range(5))
