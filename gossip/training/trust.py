@@ -48,8 +48,9 @@ from gossip.training.conduct import (
 
 LONGEST = 3.0  # times as long as usual; of honest moves, few outside the first steps are 1.5 times as long
 WORSE, SLIGHT = 1.05, 0.005  # a move is taken back that multiplies the loss by more, and adds more on top
-# A move of a peer that has done no harm is tried on so few samples first, and stays if it does this share of that.
-GLANCE, AT_A_GLANCE = 32, 0.2
+# Of a node's first so many moves a tenth are tried, since they grow fast. These stay if they do at most this share of
+# that harm on so few samples. Later that would be too lax: a harmful move may well lower the loss of so few.
+GLANCED_FOR, AT_A_GLANCE, GLANCE = 40, 0.2, 32
 IGNORED, IGNORED_MAX = 4, 4096  # moves of a peer after a harmful one: twice as many after each further one
 JUMP, JUMP_FROM = 5.0, 10  # of our own batch's loss, in standard deviations; and steps until these are known
 KEPT = 8  # moves since our last step that can be taken back: after the last step of a run there are many
@@ -222,7 +223,8 @@ class Trust:
         """Try a move that is made. If it raises the loss it is taken back, and its peer gets a strike."""
         self.trials += 1
         peer = self._peers[move.peer]
-        is_plain = not peer.strikes and self._harm_in(move, vectors[0], GLANCE) <= AT_A_GLANCE
+        is_early = self._moves <= GLANCED_FOR and not peer.strikes
+        is_plain = is_early and self._harm_in(move, vectors[0], GLANCE) <= AT_A_GLANCE
         if is_plain or self._harm_in(move, vectors[0], TRIED_ON) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
@@ -240,7 +242,7 @@ class Trust:
         blocks[move.blocks] = moved - move.change
         without = self._common_loss(samples)
         blocks[move.blocks] = moved
-        if loss <= without:  # also where it mends a loss that was infinite
+        if without == math.inf:  # nothing is worse
             return 0.0
         times, plus = GROSS if len(self._peers) < COMPARED else (WORSE, SLIGHT)
         return (loss - without) / ((times - 1.0) * without + plus)

@@ -12,7 +12,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.sim.workloads import WORKLOADS
 from gossip.training.conduct import COMPARED, Move
 from gossip.training.mixer import Mixer
-from gossip.training.trust import GLANCE, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Trust
+from gossip.training.trust import GLANCE, GLANCED_FOR, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Trust
 
 BLOCKS = 8
 HONEST = tuple(f"honest {number}".encode() for number in range(5))
@@ -211,16 +211,24 @@ def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
     assert min(shares[:60]) == 1.0 and max(shares[60 + 5 * PROVEN_EVERY :]) == 0.0
 
 
-def test_a_harmless_long_move_costs_a_glance() -> None:
+def test_an_early_long_move_costs_a_glance() -> None:
     bowl, asked = Bowl(), []
     bowl.trust = Trust(lambda samples: asked.append(samples) or bowl.loss())
     for peer in HONEST:
         bowl.let(bowl.move(peer, 0.01))
     before = bowl.x.copy()
-    move = bowl.move(BAD, 0.05)
+    move = bowl.move(BAD, 0.035)
     assert bowl.let(move) == 1.0
     assert set(asked) == {GLANCE}
     assert np.array_equal(bowl.x, before + move.change.ravel())
+
+
+def test_a_move_that_only_a_few_samples_like_is_taken_back() -> None:
+    bowl = Bowl()
+    bowl.trust = Trust(lambda samples: 1 / bowl.loss() if samples == GLANCE else bowl.loss())
+    for peer in HONEST * (GLANCED_FOR // len(HONEST)):
+        bowl.let(bowl.move(peer, 0.01))
+    assert bowl.let(bowl.move(BAD, 0.01, way=0.2)) == 0.0
 
 
 @pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
