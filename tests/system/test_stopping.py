@@ -128,7 +128,7 @@ def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_
     """It waits for a member that trains no more, because it is stopped: it does not have to."""
     first = start_node(write_spec(exchange_every_steps=4), name="first")
     second = start_node("--join", first.ticket(), name="second")
-    second.wait_for("training")
+    second.wait_for("status", when=lambda event: event["step"] > 0)
     os.kill(first.process.pid, signal.SIGSTOP)
     start("stop", "--run", second.ticket(), "--owner-key", first.run / "owner.key")
     second.wait_for("settling", 30.0)

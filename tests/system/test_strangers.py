@@ -32,7 +32,7 @@ def knock(port: int, data: bytes) -> None:
 @pytest.mark.slow
 def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec) -> None:
     node = start_node(write_spec(), name="node")
-    node.wait_for("training")
+    node.wait_for("status", when=lambda event: event["step"] > 0)
     port = int(node.wait_for("started")["address"].rsplit(":", 1)[1])
     rng = random.Random(7)
     messages = [HTTP, GREETING, GREETING + LYING_FRAME, b"\xff" * 64, b"", *(rng.randbytes(n) for n in (1, 64, 4096))]

@@ -18,6 +18,8 @@ from pathlib import Path
 import pytest
 from processes import GOSSIP, ONE_THREAD, GossipProcess, wait_until
 
+from gossip.observe import read_events
+
 Start = Callable[..., GossipProcess]
 WriteSpec = Callable[..., Path]
 COLUMNS = 80
@@ -56,6 +58,12 @@ def screen_of(words: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
         process.wait()
         os.close(ours)
     return text.decode(), process.returncode
+
+
+def has_made_a_step(run: Path) -> bool:
+    """A node says "training" before its first step, and saves no model if it is stopped in between."""
+    log = run / "events.jsonl"
+    return log.exists() and any(event["event"] == "status" and event["step"] > 0 for event in read_events(log))
 
 
 def rows(screen: str) -> list[str]:
@@ -132,10 +140,7 @@ def test_a_node_whose_reader_left_still_saves_its_model(write_spec: WriteSpec, t
     )
     assert node.stdout is not None
     try:
-        log = run / "events.jsonl"
-        wait_until(
-            lambda: node.poll() is not None or (log.exists() and '"training"' in log.read_text()), 60, "training"
-        )
+        wait_until(lambda: node.poll() is not None or has_made_a_step(run), 60, "a step")
         node.stdout.close()
         node.send_signal(signal.SIGINT)
         said = node.communicate(timeout=60)[1].decode()
