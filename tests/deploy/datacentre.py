@@ -58,14 +58,14 @@ class Datacentre:
         self._is_over = threading.Event()
 
     def watch(self) -> None:
-        """Starts and ends machines as the notes say."""
+        """Starts and ends machines as the notes say. One for which no spare one is left never boots."""
         while not self._is_over.wait(0.05):
             for note in sorted(self._folder.glob("spool/i-*")):
                 name = note.name.removesuffix(".ended")
                 if note.suffix == ".ended":
                     if name in self.machines:
                         self.pull_the_plug(name)
-                elif name not in self.machines and not note.with_name(f"{name}.ended").exists():
+                elif self._free and name not in self.machines and not note.with_name(f"{name}.ended").exists():
                     with contextlib.suppress(ValueError):  # half written
                         self._boot(name, json.loads(note.read_text()))
 
