@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase
-from gossip.sim.machine import Timing
+from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel, Place
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
@@ -148,6 +149,35 @@ def test_who_has_a_slow_line_is_not_drowned_in_answers(slow_count: int, fast_cou
     assert lines.suspected == 0
     if fast < math.inf and fast_count > 1:
         assert min(min(lines.uses[f"n{n}"]) for n in range(slow_count, slow_count + fast_count)) > 0.3
+
+
+class CountingWorkers(IdleWorkers):
+    """Say how many of the 398 blocks of mnist-mlp an exchange had."""
+
+    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+        answer = super()._answer_to(effect)
+        if isinstance(effect, ev.Respond | ev.Apply):
+            whole = MLP["offer_bytes" if isinstance(effect, ev.Respond) else "answer_bytes"]
+            return replace(answer, blocks=math.ceil(398 * len(effect.body) / whole))
+        return answer
+
+
+def test_free_members_among_capped_ones_answer_most_of_each_others_offers() -> None:
+    """These are ten times as large as those of the majority. That does not make them a flood."""
+    swarm = SimSwarm(7, FREE, NetworkModel(0.01, 0.0025))
+
+    def workers(machine: Machine) -> CountingWorkers:
+        return CountingWorkers(swarm.world, machine, FREE.every_steps, FREE.batch)
+
+    for number, cap in enumerate([math.inf] * 3 + [CAP / 10] * 5):
+        swarm.add(f"n{number}", ("n0",) if number else (), Timing(0.002, **MLP, upload_bytes_per_s=cap), workers)
+    swarm.run(40)
+    fast = {node.key.hex()[:8]: node for node in swarm.alive()[:3]}
+    refused, answered = (
+        sum(event["peer"] in fast for node in fast.values() for event in node.said(name))
+        for name in ("offer_refused", "exchange_answered")
+    )
+    assert answered > 2 * refused
 
 
 @pytest.mark.parametrize("factor", [10, pytest.param(100, marks=pytest.mark.slow)])

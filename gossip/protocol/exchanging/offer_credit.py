@@ -16,7 +16,8 @@ from gossip.protocol.members.membership import Membership
 
 # Times as many offers as the median peer, for each step. With 3, five of sixteen members that train on wrong labels and
 # flood the others cost 21 points with Dirichlet(0.3), with 1.5 they cost 6. Where speeds are ten times apart, up to 7 %
-# of an honest member's offers are refused.
+# of an honest member's offers are refused. Where most members have slow lines, the others refuse up to a quarter of
+# each other's: they offer more often than is usual.
 SHARE_MAX = 1.5
 LARGE = 2.0  # times the usual size still count as one offer; or that of our own, where most peers have slow lines
 AT_ONCE = 8.0  # offers that nobody has to earn: steps become known a second late, and partners are drawn at random
