@@ -18,8 +18,8 @@ model soon comes to rest. Each member then pulls to the optimum of its own sampl
 Peers are compared with those that we have known longest. So new keys, however many, have no say in what is usual, and
 their first moves are tried.
 
-The common samples are fair ones of everybody's data (common_samples.py). Without such, long moves are cut, and that is
-all (long_moves.py).
+The common samples are fair ones of everybody's data (common_samples.py). Without such, a long move is cut to the length
+that is allowed, and that is all.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ from gossip.training.conduct import (
     Vector,
     smoothed,
 )
-from gossip.training.long_moves import LONGEST, LongMoves
 
+LONGEST = 3.0  # times as long as usual; of honest moves, few outside the first steps are 1.5 times as long
 WORSE, SLIGHT = 1.05, 0.005  # a move is taken back that multiplies the loss by more, and adds more on top
 # Of a node's first so many moves a tenth are tried, since they grow fast. These stay if they do at most this share of
 # that harm on so few samples. Later that would be too lax: a harmful move may well lower the loss of so few.
@@ -106,7 +106,6 @@ class Trust:
         self._common_loss, self._common_gradient = common_loss, common_gradient
         self._peers: dict[bytes, Conduct] = {}  # in the order in which we met them
         self._usual = Usual()
-        self._long_moves = LongMoves()
         self._moves = 0  # of all peers
         self._slope: Vector | None = None  # float32[blocks, BLOCK]: gradient on the common samples, over their loss
         self._since_step: deque[Move] = deque(maxlen=KEPT)
@@ -183,7 +182,7 @@ class Trust:
         if len(self._peers) < COMPARED:
             return 1.0
         if self._common_loss is None:
-            return self._long_moves.share_of(move.peer, length / usual, len(move.blocks))
+            return min(1.0, LONGEST * usual / length)
         doubt = 0.0 if self._is_spared(peer) else max(self._insists(peer), self._harm_of(peer))
         if doubt < DOUBT_LEAST:
             peer.is_proven = not doubt and peer.moves >= PROVEN_FROM and self._excess_of(peer) < PROVEN_BELOW

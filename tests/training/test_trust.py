@@ -11,9 +11,8 @@ import gossip
 from gossip.kernels.blocks import BLOCK
 from gossip.sim.workloads import WORKLOADS
 from gossip.training.conduct import COMPARED, Move
-from gossip.training.long_moves import LONGEST
 from gossip.training.mixer import Mixer
-from gossip.training.trust import GLANCE, GLANCED_FOR, IGNORED, NEW_AFTER, PROVEN_EVERY, Trust
+from gossip.training.trust import GLANCE, GLANCED_FOR, IGNORED, LONGEST, NEW_AFTER, PROVEN_EVERY, Trust
 
 BLOCKS = 8
 HONEST = tuple(f"honest {number}".encode() for number in range(5))
@@ -246,15 +245,6 @@ def test_a_wide_move_of_a_peer_in_doubt_is_tried_whatever_the_gradient_says(bloc
     assert found == 1.0
     edge[0] = bowl.x @ way + 1e-3
     assert bowl.let(move_of(BAD, bowl.move(BAD, 0.02, 0.02).change[:blocks])) == share
-
-
-def test_without_common_samples_a_peer_with_only_long_moves_weighs_less_than_others() -> None:
-    bowl = Bowl()
-    bowl.trust = Trust()
-    for _ in range(20):
-        assert all(bowl.let(bowl.move(peer, 0.01)) == 1.0 for peer in HONEST)
-        left = 0.025 * bowl.let(bowl.move(BAD, 0.025))
-    assert 0.0 < left < 0.01
 
 
 def test_new_keys_have_no_say_in_what_is_usual() -> None:
