@@ -50,6 +50,13 @@ class Person:
         self._stack.callback(process.kill)
         return process
 
+    def _start_until(self, text: str, name: str, *words: str) -> None:
+        """Return once it has written `text`. If it ends instead, so do we, with its last words."""
+        process = self.start(name, *words)
+        wait_until(lambda: text in self.output(name) or process.poll() is not None, f"the {name}")
+        if process.poll() is not None:
+            raise SystemExit(self.output(name))
+
     def gossip(self, *words: str) -> None:
         if self.start(words[0], *GOSSIP, *words).wait():
             raise SystemExit(self.output(words[0]))
@@ -66,16 +73,15 @@ class Person:
         (self.home / "public").mkdir(exist_ok=True)
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
-        self.start("directory", *GOSSIP, "directory", "public", "--host", host, "--port", str(port))
-        wait_until(lambda: "http://" in self.output("directory"), "the directory")
+        self._start_until("http://", "directory", *GOSSIP, "directory", "public", "--host", host, "--port", str(port))
         return f"http://{host}:{port}/"
 
     def publish(self, spec: str, host: str) -> str:
         """Begin a training in their folder `run`, and publish it. Returns the directory's address."""
         (self.home / "spec.toml").write_text(spec, encoding="utf-8")
         address = self.serve(host)
-        self.start("node", *PACED, *GOSSIP, "node", "spec.toml", "--run-dir", "run", "--listen", f"tcp://{host}:0")
-        wait_until(lambda: "--join" in self.output("node"), "the first node")
+        words = ("node", "spec.toml", "--run-dir", "run", "--listen", f"tcp://{host}:0")
+        self._start_until("--join", "node", *PACED, *GOSSIP, *words)
         self.gossip("publish", "run", "--title", "Digits", "--into", address)
         return address
 
