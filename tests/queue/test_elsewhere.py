@@ -112,7 +112,7 @@ def test_a_cluster(tmp_path: Path) -> None:
         there = ("add", "--on", "slurm", "--cores")
         queue(*there, "2", "--name", "one", "echo loss=0.5 on $SLURM_CPUS_PER_TASK in $PWD")
         queue.wait_for({1: "done"})
-        assert queue("log", "1") == f"loss=0.5 on 2 in {folder}\n"
+        assert queue("log", "1").splitlines()[-1] == f"loss=0.5 on 2 in {folder}"  # srun may have said that it waits
         assert '"loss":0.5' in (folder / "runs/one/events.jsonl").read_text()
 
         queue(*there, "1", SAVES)
@@ -140,6 +140,6 @@ def test_a_job_that_was_added_within_a_clusters_job(tmp_path: Path) -> None:
         queue.wait_for({1: "done", 2: "running", 3: "waiting"})
         (folder / "go").touch()
         queue.wait_for({1: "done", 2: "done", 3: "done"})
-        number, name, partition = queue("log", "1").split()
+        number, name, partition = queue("log", "1").splitlines()[-1].split()  # before it, srun may say that it waits
         assert int(number) > 1 and name != "outer" and partition == "cpu"
         assert queue("log", "3") == "none none cpu\n"
