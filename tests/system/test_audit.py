@@ -17,6 +17,7 @@ Start = Callable[..., GossipProcess]
 WriteSpec = Callable[..., Path]
 
 STEPS = 4_000  # the last quarter of them is judged
+AUDITS = 8  # at most: one alone may be unclear, since invented losses can fit a little by chance
 
 
 @pytest.mark.slow
@@ -31,17 +32,23 @@ def test_a_member_that_makes_no_steps_is_named(start: Start, start_node: Start, 
     keys = {node.wait_for("started")["key"]: node.name for node in (first, second, idle)}
 
     audit = start("audit", first.run, "--json")
-    assert audit.wait(60.0) == 1, audit.story()
-    assert "not the work that they claim" in audit.err.read_text()
+    audit.wait(60.0)
     found = {keys[each["key"][:8]]: each for each in audit.json()["members"]}
     print(found)
-    assert found["idle"]["verdict"] == "unsound"
     for name in ("first", "second"):  # on a busy machine they may answer too late to be believed
         assert found[name]["verdict"] != "unsound" and found[name]["loss_correlation"] > 0.5
     assert found["first"]["gradient_cosine"] > 0.999
     assert all(each["bytes"] < 4 * 101_770 + 400_000 for each in found.values())
     (shown,) = second.all("work_shown")
     second.wait_for("status", when=lambda event: event["t"] > shown["t"] and event["step"] > found["second"]["steps"])
+
+    verdicts = [found["idle"]["verdict"]]
+    while verdicts[-1] == "unclear" and len(verdicts) < AUDITS:
+        audit = start("audit", first.run, found["idle"]["key"], "--json")
+        audit.wait(60.0)
+        verdicts += [each["verdict"] for each in audit.json()["members"]]
+    assert (verdicts[-1], audit.wait()) == ("unsound", 1), verdicts
+    assert "not the work that they claim" in audit.err.read_text()
 
     one = start("audit", first.run, "first", "--json").result(60.0)  # it may have to wait for its turn
     assert [each["name"] for each in one["members"]] == ["first"]
