@@ -71,7 +71,7 @@ def _show(report: Report, as_json: bool, why: str = "") -> None:
     if as_json:
         click.echo(strict_json(report))
     else:
-        Console(highlight=False).print(StatusTable(report, why))
+        Console(highlight=False).print(StatusTable(report, why), crop=False)
 
 
 def _watch(client: SwarmClient, found: FoundSwarm, report: Report, as_json: bool, stack: contextlib.ExitStack) -> None:

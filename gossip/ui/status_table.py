@@ -23,7 +23,10 @@ FIRST_TO_GO = (
 
 
 class StatusTable:
-    """A report as a table that fits the terminal. note: a line below it, unless the run is over."""
+    """A report as a table that fits the terminal. note: a line below it, unless the run is over.
+
+    Print it with crop=False: the title may hold a path, and stays in one line so that this can be copied.
+    """
 
     def __init__(self, report: Report, note: str = "") -> None:
         self._report = report
@@ -33,7 +36,8 @@ class StatusTable:
         title, *more = headlines(self._report)
         banned = [node["key"] for node in self._report["swarm"].get("banned", ())]
         rows = [_cells(node, self._report["when"], node["key"] in banned) for node in self._report["nodes"]]
-        yield table_that_fits(title, COLUMNS, rows, FIRST_TO_GO, console, options.max_width)
+        yield Text(printable(title), style="bold", overflow="ignore")
+        yield table_that_fits("", COLUMNS, rows, FIRST_TO_GO, console, options.max_width)
         yield from (Text("  " + printable(line)) for line in more)
         if self._note and "is over" not in title:
             yield Text("  " + printable(self._note), style="dim")

@@ -38,7 +38,7 @@ def now(*nodes: dict[str, Any], **changes: Any) -> dict[str, Any]:
 def drawn(report: dict[str, Any], width: int, note: str = "") -> list[str]:
     console = Console(width=width, force_terminal=False, highlight=False)
     with console.capture() as capture:
-        console.print(StatusTable(report, note))
+        console.print(StatusTable(report, note), crop=False)
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
@@ -82,6 +82,12 @@ def test_the_past_is_marked_as_such() -> None:
     over = past | {"nodes": [node("n0", state="killed"), node("n1", state="finished")]}
     assert headlines(over)[0].startswith("PAST: mnist-mlp is over;")
     assert "was training" in text and "finished" in text and "UNREACHABLE" in text
+
+
+def test_a_long_path_is_not_broken() -> None:
+    swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
+    run = "/home/somebody/my experiments" * 4
+    assert run in drawn({"when": "past", "run": run, "swarm": swarm, "nodes": [node("n0")]}, 80)[0]
 
 
 def test_what_others_chose_cannot_steer_the_terminal() -> None:
