@@ -86,7 +86,7 @@ def test_the_past_is_marked_as_such() -> None:
 
 def test_a_long_path_is_not_broken() -> None:
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
-    run = "/home/somebody/my experiments" * 4
+    run = "runs/my experiments/" * 6
     assert run in drawn({"when": "past", "run": run, "swarm": swarm, "nodes": [node("n0")]}, 80)[0]
 
 
