@@ -122,6 +122,7 @@ class Loop:
         self._credit_s = 0.0  # what copying may take now
         # Of the last report: steps that it told of, steps when the x that it told of was fresh, and when it was.
         self._steps_told, self._fresh_told, self._told_at = steps, steps, self._stepped_at
+        self._tell_at = math.inf  # steps at which to report at once, because the end of the run is near
 
     # -- The user's thread ---------------------------------------------------------------------------
 
@@ -178,6 +179,8 @@ class Loop:
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
         share = COPY_SHARE_UNLIKE if self._pull.is_steady else COPY_SHARE
         self._credit_s = min(self._credit_s + share * gap, COPY_AT_ONCE * self.step_s)
+        if self.steps >= self._tell_at:
+            self.news.set()
 
     def wait_until_counted(self, patience_s: float) -> None:
         """Wait until the swarm's progress, as this member knows it, has the last step in it."""
@@ -315,7 +318,7 @@ class Loop:
         """Wait for the user's next steps, or for `wake`. The clock of the swarm wants a report every REPORT_S."""
         self.news.wait(REPORT_S)
         self.news.clear()
-        is_due = self.has_long_steps or time.monotonic() > self._told_at + REPORT_S
+        is_due = self.has_long_steps or self.steps >= self._tell_at or time.monotonic() > self._told_at + REPORT_S
         if self.fresh_at > self._fresh_told or (self.steps > self._steps_told and is_due):
             self._fresh_told = self.fresh_at
             self._weigh_blocks()
@@ -363,7 +366,7 @@ class Loop:
         """A step takes all the time until the next one: what of it is computing, only the user knows."""
         now, steps = time.monotonic(), self.steps
         step_s = (now - self._told_at) / max(1, steps - self._steps_told)
-        self._steps_told, self._told_at = steps, now
+        self._steps_told, self._told_at, self._tell_at = steps, now, math.inf
         return steps_done(self, self.loss, step_s, step_s)
 
     def take_shared(self, parcel: bytes) -> None:
@@ -385,7 +388,11 @@ class Loop:
         return self.state()
 
     def set_progress(self, progress: float, per_step: float) -> None:
-        """The user asks for it: `Swarm.progress`."""
+        """Only reported steps end the run. So report halfway to its end, which makes the next estimate a better one.
+
+        The user's schedule asks for the progress itself: `Swarm.progress`.
+        """
+        self._tell_at = self._steps_told + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge donors by the user's loss; without one, only a donor's invalid numbers are noticed.

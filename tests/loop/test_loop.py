@@ -154,6 +154,19 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
     first.__exit__(None, None, None)
 
 
+def test_a_loop_reports_ever_sooner_as_the_end_comes_near(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So a run of fast steps ends within a few of them, not half a second late."""
+    monkeypatch.setattr(outside, "time", SimpleNamespace(monotonic=lambda: 0.0))  # no report is due by the clock
+    loop, reported = Loop(model(Weights()), seed=1), []
+    loop.set_progress(0.0, 1 / 64)
+    for _ in range(64):
+        loop.count()
+        if loop.news.is_set() and (done := loop.advance()) is not None:
+            reported.append(done.steps)
+            loop.set_progress(done.steps / 64, 1 / 64)
+    assert reported == [32, 48, 56, 60, 62, 63, 64]
+
+
 def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
     """The node would report each second that it waits for one."""
     told: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()

@@ -52,6 +52,19 @@ def test_the_first_bound_reached_ends_the_run(
     assert progress.fraction == 1.0 and progress.end == why and membership.status.wants_end
 
 
+def test_steps_that_were_only_expected_do_not_end_the_run(membership: Membership) -> None:
+    """A trainer that stalls just before the end, to save or to evaluate, still makes its last steps."""
+    progress = begun(membership, 1_050)
+    for half in range(1, 21):
+        progress.on_steps(50 * half, half / 2)
+    progress.advance(11.0)
+    assert progress.fraction == 1.0 and progress.look_is_due() and not progress.is_over
+    progress.on_steps(1_049, 11.01)
+    assert not progress.is_over
+    progress.on_steps(1_050, 11.02)
+    assert progress.is_over
+
+
 def test_the_swarm_is_told(membership: Membership) -> None:
     """Our status carries our count, our speed and how we read the swarm's clock and the run's time."""
     train(begun(membership), 10)

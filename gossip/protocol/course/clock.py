@@ -41,6 +41,7 @@ class SwarmClock:
         self._speed = Speed()
         self._others = Contributions(membership)
         self._samples = 0.0
+        self._reported = 0.0  # the same without those that our trainer has probably made since its last report
         self._run_s = 0.0
         self._offset = 0.0  # of the sum: what was done before our clock began to count
         self._correction = 0.0  # of the sum, by the median, so far
@@ -60,6 +61,10 @@ class SwarmClock:
     @property
     def samples(self) -> float:
         return self._samples
+
+    def has_reached(self, samples: int) -> bool:
+        """Have so many been trained on? Our own count only once they are reported: the trainer may have stalled."""
+        return (self._reported if self.has_begun else self._samples) >= samples
 
     @property
     def run_s(self) -> float:
@@ -134,7 +139,7 @@ class SwarmClock:
             self._samples, self._run_s = max(self._floor[0], self._samples), max(self._floor[1], self._run_s)
             self._others.run_s = self._run_s
             self._others.begin(now)
-        self._offset = self._samples - self._others.samples
+        self._offset, self._reported = self._samples - self._others.samples, self._samples
         self._correction, self._own_base = 0.0, self._speed.samples
 
     def _correct_start(self, now: float) -> None:
@@ -198,20 +203,18 @@ class SwarmClock:
 
     def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
         own = self._speed.samples - self._own_base
-        total, swarm_per_s = float(own), 0.0
-        if self._is_stepping:
-            total += self._speed.since_report(now)
-            swarm_per_s += self._speed.per_s(now)
+        guess, swarm_per_s = (self._speed.since_report(now), self._speed.per_s(now)) if self._is_stepping else (0, 0.0)
         self._others.count(elapsed_s, now)
-        total += self._others.samples  # including members that we only met before a restart
+        total = own + self._others.samples  # including members that we only met before a restart
         swarm_per_s += self._others.per_s
-        here = max(self._samples, self._offset + self._correction + total)
+        here = max(self._samples, self._offset + self._correction + total + guess)
         median = lower_median((here, *self._read(trained, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         done = swarm_per_s * elapsed_s
         correction = _correction_to(here, median, DEAD_BAND_S * swarm_per_s + self._under_way(trained), done)
         self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
-        self._samples = max(self._samples, self._offset + self._correction + total)
+        reported = self._offset + self._correction + total
+        self._reported, self._samples = max(self._reported, reported), max(self._samples, reported + guess)
 
     def _read(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
         """Returns what the clocks of these members read now."""

@@ -114,8 +114,9 @@ class Progress:
         """Takes the number of samples that our own trainer has processed since the run began, and those of one step."""
         self._clock.on_steps(own_samples, now, step_samples)
         by_now = self.share((self._clock.samples_by(now), self._clock.run_s))
-        # At once where an evaluation is due, so that a run of one second, too, ends at the right time.
-        self.advance(now, at_once=self._clock.has_long_steps or int(by_now * LOOKS) > self._evaluations)
+        # At once where an evaluation or the end is due, so that a run of one second, too, ends at the right time.
+        is_due = int(by_now * LOOKS) > self._evaluations or (by_now >= 1.0 and not self._end)
+        self.advance(now, at_once=self._clock.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float) -> None:
         """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
@@ -182,7 +183,7 @@ class Progress:
         if self._clock.is_provisional and not self._have_others_ended():
             self._end = ""
         elif not self._end or not self._clock.has_begun:
-            if self._clock.samples >= self.samples_total:
+            if self._clock.has_reached(self.samples_total):
                 self._end = f"all {self.samples_total:,} samples have been trained on"
             elif self._clock.run_s >= self._time_s:
                 self._end = f"its time limit of {self._time_s:g} s has passed"
