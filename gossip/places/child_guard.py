@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -81,24 +82,33 @@ class ChildGuard:
 # -- The guardian ------------------------------------------------------------------------------------
 
 
-def _end_group(*_: object) -> None:
+def _signals_as_bytes() -> int:
+    """Returns a pipe from which the numbers of signals that would end us can be read.
+
+    A handler would not do: it waits for the main thread to wake, and a signal may reach another thread.
+    """
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: None)
+    return reader
+
+
+def _end_group_in_time(signals: int, is_through: bool) -> None:
+    """When the pipe closes, or at a signal: the command must not outlive its guardian either."""
+    while 0 not in select.select([0, signals], [], [])[0]:
+        # With `is_through` the whole group has got SIGTERM: the command may end in its own way.
+        if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:
+            break
     os.killpg(0, signal.SIGKILL)
-
-
-def _end_with_pipe() -> None:
-    while os.read(0, 1):
-        pass
-    _end_group()
 
 
 def _guard(words: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _end_group)  # the command must not outlive its guardian either
-    threading.Thread(target=_end_with_pipe, daemon=True).start()  # before the command, so that it is always guarded
     is_through = words[0] == THROUGH
-    if is_through:
-        signal.signal(signal.SIGTERM, lambda *_: None)  # the whole group has got it: the command may end in its own way
+    # Before the command, so that it is always guarded.
+    threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
     try:
         process = subprocess.Popen(
             words[is_through:], stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE

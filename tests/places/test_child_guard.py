@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import shlex
 import signal
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossip.places.child_guard import ChildGuard
+from tests.system.processes import wait_until
 
 # Holds a pipe as long as it or what it has started lives.
 HOLDING = "exec 3>{pipe}; echo ready >&3; sleep 600 & sleep 600; true"
@@ -71,6 +73,22 @@ def test_a_signal_to_the_guardian_ends_it_all(tmp_path: Path, number: int) -> No
             held.readline()
             process.send_signal(number)
             held.read()
+        process.communicate()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a signal be aimed at a thread by its id")
+def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None:
+    """The main one waits for the command, and would not wake to call a handler."""
+    words = holding(tmp_path / "pipe")
+    with ChildGuard() as lifeline:
+        process = lifeline.start(words)
+        with (tmp_path / "pipe").open() as held:
+            held.readline()
+            main = Path(f"/proc/{process.pid}/stat")
+            wait_until(lambda: main.read_text().rpartition(")")[2].split()[0] == "S", 30.0, "the main thread sleeps")
+            (thread,) = {*map(int, os.listdir(f"/proc/{process.pid}/task"))} - {process.pid}
+            os.kill(thread, signal.SIGINT)
+            assert select.select([held], [], [], 30.0)[0] and held.read() == ""
         process.communicate()
 
 
