@@ -114,3 +114,17 @@ def test_a_later_life_goes_on_where_the_former_ended(membership: Membership) -> 
     after.restore(json.loads(json.dumps(before.notes())))
     after.begin(5_000, 1_000.0)
     assert (after.samples, after.run_s, after.look_is_due()) == (5_000, 50.0, False)
+
+
+@pytest.mark.parametrize("made", [1_000, 1_020, 1_049])
+def test_a_later_life_begins_with_the_steps_that_were_made_not_those_expected(
+    membership: Membership, made: int
+) -> None:
+    """To save is to stall, and the last steps before it have not been reported."""
+    before = begun(membership, 1_050)
+    train(before, 10)
+    before.advance(11.0)
+    after = Progress(membership, 1_050)
+    after.restore(json.loads(json.dumps(before.notes())))
+    after.begin(made, 1_000.0)
+    assert before.samples == 1_100 and after.samples == made and not after.is_over

@@ -49,6 +49,7 @@ class SwarmClock:
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
         self._floor = (0.0, 0.0)  # samples and run time that were read before a restart
+        self._without_own: float | None = None  # of these samples, what our own count has no part in
         self.has_begun = False
         self._begun_at = 0.0
         self._begun_from = 0  # how many reports the clock began with
@@ -117,6 +118,10 @@ class SwarmClock:
         """
         if self.has_begun:
             self._floor = self._samples, self._run_s
+        elif self._without_own is not None:  # the checkpoint knows our own count, which the clock had only guessed
+            saved, exact = self._floor[0], self._without_own + own_samples
+            self._floor = exact, self._floor[1]
+            self._samples = self._samples if self._samples > saved else exact
         self._speed.restart(own_samples, now)
         self._take_over(now)
         self.has_begun = self._is_stepping = True
@@ -279,12 +284,14 @@ class SwarmClock:
 
     def notes(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
-        return {"samples": self._samples, "run_s": self._run_s, **self._others.notes()}
+        exact = {"without_own": self._reported - self._speed.samples} if self.has_begun else {}
+        return {"samples": self._samples, "run_s": self._run_s, **exact, **self._others.notes()}
 
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
         self._others.restore(notes)
         self._floor = self._samples, self._run_s = float(notes["samples"]), float(notes["run_s"])
+        self._without_own = float(notes["without_own"]) if "without_own" in notes else None
 
 
 def has_reading(member: Member) -> bool:

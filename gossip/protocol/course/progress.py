@@ -51,7 +51,7 @@ class Progress:
 
     @property
     def fraction(self) -> float:
-        """0 at the start, 1 when the run is over."""
+        """0 at the start, 1 at the end. An estimate: where our trainer has stalled, its last steps are made at 1."""
         return self.share(self.reading)
 
     def while_all_take(self, samples: int) -> float:
