@@ -44,6 +44,7 @@ PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: abou
 # As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
 # may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
 COMPARE_SAMPLES = 250
+ACCURACY_FROM = 100  # held-out samples: on fewer, a good model may look poor by chance
 # A gradient on common samples is found after so many steps, which takes 1.6 % of their time, and in each of the first.
 SLOPE_EVERY, SLOPES_AT_ONCE = 64, 2
 LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
@@ -297,17 +298,19 @@ class Trainer:
         """Judge the donors of the state that is being loaded: `Replica.compare_donors` on some held-out samples."""
         compared = self.replica.compare_donors(
             donors,
-            self._comparable_loss,
+            lambda x: float(self._comparable(x).loss),
             lambda: self.model.init(self._seed),
             scratch=self.gradient,
         )  # the gradient can be overwritten: training has not begun
-        return replace(compared, are_own=self._dataset.is_own)
+        if self._dataset.is_own or len(self._probe_labels) < ACCURACY_FROM:
+            return replace(compared, are_own=self._dataset.is_own)
+        return replace(compared, accuracy=float(self._comparable(self.x).accuracy))
 
-    def _comparable_loss(self, x: NDArray[np.float32]) -> float:
+    def _comparable(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
         # Contiguous: for other arrays Numba compiles the kernel once more, which takes seconds.
         images, labels = self._probe_images[::stride], self._probe_labels[::stride]
-        return float(self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels)).loss)
+        return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
     def take_shared(self, parcel: bytes) -> None:
         """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""

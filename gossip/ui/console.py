@@ -323,6 +323,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
+    "donor_doubted": lambda e: f"the model is less accurate than members say: asking others than {_peer(e)}",
     "state_received": lambda e: f"state received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with(e, f"{_peer(e)} is dead"),

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.protocol.newcomers.donor_check import liars
+from gossip.protocol.newcomers.donor_check import doubtful, liars
 
 A, B = b"a" * 32, b"b" * 32
 UNTRAINED = 2.4
@@ -54,3 +54,20 @@ def test_a_model_that_never_saw_our_only_class_is_taken() -> None:
     assert liars(DonorsCompared(honest, UNTRAINED, are_own=True)) == []
     assert liars(DonorsCompared((DonorLoss(A, 1_900.0, 1.2),), UNTRAINED, are_own=True)) == [A]
     assert liars(DonorsCompared((DonorLoss(A, float("nan"), 1.2),), UNTRAINED, are_own=True)) == [A]
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "told", "is_doubtful"),
+    [
+        (0.8, [0.95, 0.95, 0.96], True),
+        (0.9, [0.95, 0.95, 0.96], False),
+        (0.1, [0.4, 0.5, 0.6], False),  # early in a run, or with few classes each, honest models differ a lot
+        (0.8, [0.85, 0.85, 1.0, 1.0], False),  # half of the members boast
+        (0.1, [0.0, 0.95, 0.95], True),  # one plays its model down
+        (0.1, [0.95, 0.95, -1.0], False),  # too few have said anything
+        (-1.0, [0.95, 0.95, 0.95], False),  # no samples that all have: own data, or a user's loop
+    ],
+)
+def test_a_state_is_held_against_what_most_members_say(accuracy: float, told: list[float], is_doubtful: bool) -> None:
+    losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
+    assert doubtful(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), told) == (B if is_doubtful else None)

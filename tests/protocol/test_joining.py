@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -26,6 +27,8 @@ from gossip.protocol.newcomers.joining import (
     AUDIT_PATIENCE_S,
     AUDITED,
     COPIES,
+    DOUBTED_S,
+    DOUBTS_MAX,
     PATIENCE_FIRST_S,
     PATIENCE_MIN_S,
     REST_FIRST_S,
@@ -299,6 +302,52 @@ def test_a_liars_part_is_thrown_away_and_fetched_from_others(joiner: Joiner) -> 
     assert compared(fill(joiner, asked(effects), [A, B], 0.3)) == [B]
     joiner.on_compared(fine(B), 0.4, [A, B])
     assert joiner.is_done and joiner.donors == {B: FRAGMENTS}
+
+
+def among_accurate(*keys: bytes) -> Joiner:
+    """Members that say their models are right in 95 %."""
+    return joiner_among(*(replace(of(key), status=Status(1, Phase.TRAINING, accuracy=0.95)) for key in keys))
+
+
+def poor(*peers: bytes) -> ev.DonorsCompared:
+    """As from two liars: bad with and without either one's part, but least so without the first one's."""
+    losses = (ev.DonorLoss(peer, 12.0, 7.0 + place) for place, peer in enumerate(peers))
+    return ev.DonorsCompared(tuple(losses), 2.3, accuracy=0.1)
+
+
+def test_two_liars_that_hide_each_other_lose_their_parts_one_after_the_other() -> None:
+    joiner, everybody = among_accurate(A, B, C, D), [A, B, C, D]
+    complete(joiner, [A, B])
+    effects = joiner.on_compared(poor(A, B), 0.2, everybody)
+    assert names(effects) == ["donors_compared", "donor_doubted"]
+    donors = compared(fill(joiner, asked(effects), everybody, 0.3))
+    effects = joiner.on_compared(poor(*sorted(donors)), 0.4, everybody)
+    donors = compared(fill(joiner, asked(effects), everybody, 0.5))
+    assert sorted(donors) == [C, D] and not joiner.is_done
+    assert "state_received" in names(joiner.on_compared(replace(fine(C, D), accuracy=0.93), 0.6, everybody))
+
+
+@pytest.mark.parametrize(("reachable", "doubts"), [(1, 0), (2, 1), (8, DOUBTS_MAX)])
+def test_doubts_keep_nobody_out_for_long(reachable: int, doubts: int) -> None:
+    """All donors may be honest, and lag. A part is only given up where another member can give it at once."""
+    everybody = [bytes([number]) * 32 for number in range(8)]
+    joiner, linked, said, now = among_accurate(*everybody), everybody[:reachable], [], 0.0
+    while not joiner.is_done:
+        effects = joiner.on_tick(now, linked)
+        while effects := fill(joiner, asked(effects), linked, now) if asked(effects) else effects:
+            effects = joiner.on_compared(poor(*compared(effects)), now, linked) if compared(effects) else []
+            said += names(effects)
+        assert now <= AUDIT_PATIENCE_S
+        now += 1.0
+    assert said.count("donor_doubted") == doubts
+
+
+def test_a_doubted_donor_is_asked_again_where_the_others_are_lost() -> None:
+    joiner = among_accurate(A, B, C)
+    complete(joiner, [A, B])
+    joiner.on_compared(poor(A, B), 0.2, [A, B])
+    joiner.on_link_down(B, 0.3, [A])
+    assert not asked(joiner.on_tick(DOUBTED_S, [A])) and asked(joiner.on_tick(DOUBTED_S + 1.0, [A]))
 
 
 def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -> None:

@@ -15,7 +15,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
 from gossip.protocol.interface.events import DonorsCompared
-from gossip.protocol.newcomers.donor_check import liars
+from gossip.protocol.newcomers.donor_check import doubtful, liars
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
@@ -66,6 +66,19 @@ def test_what_is_audited_is_judged_copy_by_copy_and_the_better_one_stays(donor: 
     assert losses[A][0] == losses[B][1] < losses[B][0] == losses[A][1] < compared.untrained
     assert liars(compared) == []
     assert np.allclose(newcomer.x, donor.x, atol=0.02) and not np.allclose(newcomer.x, other.x, atol=0.02)
+
+
+def test_the_accuracy_is_that_of_the_state_that_would_be_kept(donor: Trainer) -> None:
+    """To hold against what members say of their models: an honest state has about theirs, a spoiled one far less."""
+    honest, spoiled = make_trainer(2), make_trainer(3)
+    for half, peer in enumerate((A, B)):
+        give(donor, honest, half, peer, keep=False)
+        give(donor, spoiled, half, peer, keep=False, scale=0.0)
+    told = [donor.evaluate(full=False).accuracy] * 3
+    assert honest.compare_donors((A, B)).accuracy == pytest.approx(told[0], abs=0.05)
+    assert doubtful(honest.compare_donors((A, B)), told) is None
+    compared = spoiled.compare_donors((A, B))
+    assert liars(compared) == [] and doubtful(compared, told) in (A, B)
 
 
 def test_judging_donors_compiles_nothing(donor: Trainer) -> None:

@@ -155,6 +155,7 @@ class DonorsCompared:
     losses: tuple[DonorLoss, ...]
     untrained: float  # loss of the untrained model
     are_own: bool = False  # losses on samples of this node's own: of classes that the swarm may never have seen
+    accuracy: float = -1.0  # of the model as it is now, on held-out samples of the common data; -1 without enough
 
 
 @dataclass(frozen=True, slots=True)

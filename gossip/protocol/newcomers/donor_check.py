@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
+from gossip.protocol.course.clock import MAJORITY
+from gossip.protocol.course.contributions import lower_median
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 
 # A loss is clearly worse than another if it is above WORSE_FACTOR times that one plus WORSE_LOSS, which matters where
@@ -19,6 +22,9 @@ WORSE_LOSS = 1.0
 # On samples of a class that the swarm never saw, an honest model is as sure as it is wrong: its loss is the size of its
 # logits, about 20. A state scaled by 100 is still found out.
 WORSE_FACTOR_OWN = 64.0
+# A state is doubtful if its share of errors is above the first number times the members' usual one, plus the second:
+# below 85 % where they have 95, below 65 where they have 85, and never while they are wrong half of the time.
+MORE_ERRORS = 2.0, 0.05
 
 
 def is_clearly_worse(loss: float, than: float, factor: float = WORSE_FACTOR) -> bool:
@@ -43,6 +49,20 @@ def liars(compared: DonorsCompared) -> list[bytes]:
     if all(is_clearly_worse(entry.loss, untrained, factor) for entry in compared.losses):
         return [entry.peer for entry in compared.losses]
     return []
+
+
+def doubtful(compared: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
+    """Where the state is far less accurate than members say their models are, the donor without whom it is best.
+
+    That finds what `liars` lets pass, such as two liars that hide each other, but proves nothing: an honest donor may
+    lag behind. accuracies: of members, -1 where unknown. Their median counts, and only that of several.
+    """
+    known = [accuracy for accuracy in accuracies if accuracy >= 0.0]
+    if compared.accuracy < 0.0 or len(known) < MAJORITY:
+        return None
+    times, plus = MORE_ERRORS
+    is_far_worse = 1.0 - compared.accuracy > times * (1.0 - lower_median(known)) + plus
+    return min(compared.losses, key=_loss_without).peer if is_far_worse else None
 
 
 def _loss_without(entry: DonorLoss) -> float:

@@ -6,7 +6,8 @@ meanwhile, so the result mixes several moments of training; measured, it is most
 
 AUDITED fragments come from two donors each. They are drawn here and told to nobody. When all fragments are loaded, the
 trainer evaluates the state with and without each donor's part (donor_check.py). Until the state passes, the node stays
-in phase JOINING: it gives nothing and exchanges nothing.
+in phase JOINING: it gives nothing and exchanges nothing. A state that passes, but is far less accurate than members say
+their models are, gets its most doubtful part from other donors, a few times at most.
 
 A newcomer's steps in order: ticket, hello, member list, state, comparison, training.
 """
@@ -24,7 +25,7 @@ from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
-from gossip.protocol.newcomers.donor_check import liars
+from gossip.protocol.newcomers.donor_check import doubtful, liars
 
 DONORS = 2  # asked at the same time
 WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue
@@ -32,6 +33,8 @@ SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a tim
 AUDITED = 2  # fragments that are requested from COPIES donors, to compare them
 COPIES = 2
 AUDIT_PATIENCE_S = 10.0  # longest wait for a second donor that is busy
+DOUBTS_MAX = 4  # parts that are fetched again without proof of a lie; then the state is taken as it is
+DOUBTED_S = 20.0  # until such a donor is asked again, in case the others are lost
 # Timeout for a donor's next fragment. At first a guess, for a quarter of 1 Mbit/s; then it follows the measured time
 # between its fragments, as in RFC 6298.
 PATIENCE_FIRST_S = 5.0
@@ -99,6 +102,7 @@ class Joiner:
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
+        self._doubts = 0
         self._complete_since = math.inf
         self._alone_since = math.inf
         self._report_at = math.inf
@@ -219,6 +223,7 @@ class Joiner:
         if not self._is_comparing:
             return []
         self._is_comparing = False
+        linked = list(linked)
         fields = {
             "losses": {entry.peer.hex()[:8]: _rounded(entry.loss) for entry in compared.losses},
             "losses_without": {entry.peer.hex()[:8]: _rounded(entry.loss_without) for entry in compared.losses},
@@ -226,6 +231,8 @@ class Joiner:
         }
         effects: list[Effect] = [Emit("donors_compared", fields)]
         distrusted = liars(compared)
+        if not distrusted and (doubted := self._doubted(compared, now, linked)) is not None:
+            return effects + self._pass_over(doubted, compared.accuracy, now) + self._compare_or_ask(now, linked)
         if not distrusted:
             self.is_done = True
             donors = {peer.hex()[:8]: count for peer, count in self.donors.items()}
@@ -386,15 +393,33 @@ class Joiner:
 
     def _distrust(self, peer: bytes, fields: dict[str, float | None]) -> list[Effect]:
         """Discard all that `peer` gave, and never ask it again."""
+        self._donor_records[peer].is_distrusted = True
+        return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard(peer), **fields})]
+
+    def _doubted(self, compared: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
+        """The donor whose part is worth fetching again; None where the state is good, or no other one is linked."""
+        members = filter(is_trained, self._membership.members.values())
+        doubted = doubtful(compared, [member.status.accuracy for member in members])
+        has_other = any(peer != doubted and self._is_able(peer, now) for peer in linked)
+        return doubted if has_other and self._doubts < DOUBTS_MAX else None
+
+    def _pass_over(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
+        """Discard all that `peer` gave, and ask others for a while."""
+        self._doubts += 1
+        self._donor_records[peer].rest_until = now + DOUBTED_S
+        fields = {"peer": peer.hex()[:8], "fragments": self._discard(peer), "accuracy": round(accuracy, 4)}
+        return [Emit("donor_doubted", fields)]
+
+    def _discard(self, peer: bytes) -> int:
+        """Returns how many fragments `peer` had given."""
         gone = [index for index, copies in enumerate(self._copies) if peer in copies]
         for index in gone:
             self._copies[index].remove(peer)
             if index not in self._audited:
                 self._missing.append(index)
             self._without_copy += not self._copies[index]
-        self._donor_records[peer].is_distrusted = True
         self._complete_since = math.inf
-        return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": len(gone), **fields})]
+        return len(gone)
 
 
 def _rounded(loss: float) -> float | None:
