@@ -86,7 +86,7 @@ def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None
             held.readline()
             main = Path(f"/proc/{process.pid}/stat")
             wait_until(lambda: main.read_text().rpartition(")")[2].split()[0] == "S", 30.0, "the main thread sleeps")
-            (thread,) = {*map(int, os.listdir(f"/proc/{process.pid}/task"))} - {process.pid}
+            (thread,) = {int(task.name) for task in (main.parent / "task").iterdir()} - {process.pid}
             os.kill(thread, signal.SIGINT)
             assert select.select([held], [], [], 30.0)[0] and held.read() == ""
         process.communicate()
