@@ -342,6 +342,24 @@ def test_doubts_keep_nobody_out_for_long(reachable: int, doubts: int) -> None:
     assert said.count("donor_doubted") == doubts
 
 
+def test_what_the_swarm_has_learnt_during_a_slow_download_is_no_reason_for_doubt() -> None:
+    """Else a newcomer on a bad line would fetch parts again and again, and never train."""
+    membership = Membership(b"m" * 32, "m:1", random.Random(1))
+
+    def all_say(sequence: int, accuracy: float) -> None:
+        for key in (A, B, C):
+            status = Status(sequence, Phase.TRAINING, accuracy=accuracy)
+            membership.on_updates(key, (replace(of(key), status=status),), 0.0)
+
+    all_say(1, 0.8)
+    joiner = Joiner(FRAGMENTS, membership, random.Random(2))
+    first, *others = asked(joiner.on_tick(0.0, [A, B]))
+    others += give_one(joiner, *first, [A, B], 0.1)
+    all_say(2, 0.97)
+    assert compared(fill(joiner, others, [A, B]))
+    assert "state_received" in names(joiner.on_compared(replace(fine(A, B), accuracy=0.82), 0.2, [A, B, C]))
+
+
 def test_a_doubted_donor_is_asked_again_where_the_others_are_lost() -> None:
     joiner = among_accurate(A, B, C)
     complete(joiner, [A, B])

@@ -103,6 +103,8 @@ class Joiner:
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
         self._doubts = 0
+        # Of members when the first fragment came: on a slow line they have learnt much more by the last one.
+        self._accuracies: list[float] = []
         self._complete_since = math.inf
         self._alone_since = math.inf
         self._report_at = math.inf
@@ -187,6 +189,8 @@ class Joiner:
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if self._loading.pop((peer, index), self) is self:
             return []  # requested by an earlier Joiner that was given up
+        if not self._accuracies:
+            self._accuracies = [each.status.accuracy for each in self._membership.members.values() if is_trained(each)]
         self._without_copy -= not self._copies[index]
         self._copies[index].append(peer)
         return self._compare_or_ask(now, linked)
@@ -398,8 +402,7 @@ class Joiner:
 
     def _doubted(self, compared: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
         """The donor whose part is worth fetching again; None where the state is good, or no other one is linked."""
-        members = filter(is_trained, self._membership.members.values())
-        doubted = doubtful(compared, [member.status.accuracy for member in members])
+        doubted = doubtful(compared, self._accuracies)
         has_other = any(peer != doubted and self._is_able(peer, now) for peer in linked)
         return doubted if has_other and self._doubts < DOUBTS_MAX else None
 
