@@ -39,14 +39,14 @@ from bytes_to_accuracy import STEP_S, Setting, experiment_of
 import gossip
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
-from gossip.limits import available_cores
+from gossip.mixing.mixer import Mixer
+from gossip.mixing.trust import Trust
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
 from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
-from gossip.training.mixer import Mixer
 from gossip.training.trainer import Trainer
-from gossip.training.trust import Trust
 from gossip.training.warmup import warm_up
+from gossip.util.limits import available_cores
 
 RATE = 0.1
 NOBODY, NEEDS_CHURN = "none", "donor"

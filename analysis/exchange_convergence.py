@@ -19,7 +19,7 @@ import numpy as np
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.kernels.blocks import BLOCK
-from gossip.training.mixer import Mixer, MixStatistics
+from gossip.mixing.mixer import Mixer, MixStatistics
 
 CLASSES = ((0, 1, 2), (3, 4, 5), (6, 7, 8), (9, 0, 1))
 HIDDEN = 128

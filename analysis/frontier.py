@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from lab import main_of, picture_file, save, sheet, table
 
 from gossip.errors import SpecError
-from gossip.text import decode
+from gossip.util.text import decode
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

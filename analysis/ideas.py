@@ -35,7 +35,7 @@ from gossip.codec.answer import encode_answer
 from gossip.codec.offer import encode_offer
 from gossip.kernels.bit_packing import pack
 from gossip.kernels.blocks import BLOCK
-from gossip.training.mixer import Mixer
+from gossip.mixing.mixer import Mixer
 from gossip.training.trainer import learning_rate_at
 
 NODES, STEPS, SPREAD = 8, 400, 4.0

@@ -18,9 +18,9 @@ from gossip.errors import GossipError, MissingExtraError
 from gossip.history import accuracy_of
 from gossip.observe import Event, read_events
 from gossip.runs import RunFolder
-from gossip.runs.moments import Moment, moments_of
-from gossip.text import decode, parse_toml
+from gossip.runs.timeline import Moment, moments_of
 from gossip.ui import streams
+from gossip.util.text import decode, parse_toml
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -6,8 +6,8 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gossip import old_names
-from gossip.name_clash import refuse_foreign_files
+from gossip.util import old_names
+from gossip.util.name_clash import refuse_foreign_files
 
 if TYPE_CHECKING:
     from gossip.api import (

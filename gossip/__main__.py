@@ -8,8 +8,8 @@ import signal
 import sys
 from pathlib import Path
 
-from gossip.name_clash import refuse_foreign_files
 from gossip.ui import streams
+from gossip.util.name_clash import refuse_foreign_files
 
 
 def main() -> None:

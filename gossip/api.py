@@ -20,15 +20,15 @@ from gossip.data.sources.from_frame import is_frame
 from gossip.data.sources.opening import is_own_data
 from gossip.deploy.local import Launcher
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.live.client import SwarmClient
 from gossip.live.find_swarm import find_swarm
 from gossip.live.node import run_node
 from gossip.live.node_folder import NodeOptions
 from gossip.live.owner_client import Told, client_of, give_command, key_to_ban, owner_key_of, point_to_go_back_to
 from gossip.live.status import names_in, report_now
+from gossip.net.client import SwarmClient
 from gossip.observe import read_events
 from gossip.runs import RunFolder
-from gossip.runs.moments import moments_of
+from gossip.runs.timeline import moments_of
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.sim.bad_members import bad_members
 from gossip.sim.conditions import PRESETS, Conditions

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from gossip import wire
 from gossip.errors import PeerError
-from gossip.ledger import Ledger, frame_bytes, message_bytes
+from gossip.net import wire
+from gossip.net.ledger import Ledger, frame_bytes, message_bytes
 from gossip.observe import Observer
-from gossip.protocol.course.commands import Checks
 from gossip.protocol.interface import chunk_events as chunks
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Command, Message, PayloadKind, Refusal, SwarmKey, Thanks
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, PeerCutOff, WireEvent
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.commands import Checks
 
 OF_THE_MODEL = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
 

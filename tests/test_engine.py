@@ -12,11 +12,10 @@ from drawn_messages import all_messages, few
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip import wire
 from gossip.engine import Engine
 from gossip.errors import InvariantError
-from gossip.ledger import Ledger
-from gossip.protocol.course.commands import CHECKS_AT_ONCE
+from gossip.net import wire
+from gossip.net.ledger import Ledger
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import State, Status
@@ -24,6 +23,7 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 from gossip.protocol.invariants import check
 from gossip.protocol.members.member import Member
 from gossip.protocol.node import Node, NodeSettings
+from gossip.protocol.run_state.commands import CHECKS_AT_ONCE
 
 SPEC_HASH = b"the-spec"
 ME, PEER, OTHER = b"m" * 32, b"p" * 32, b"o" * 32

@@ -11,6 +11,7 @@ import pytest
 
 import gossip
 from gossip import history
+from gossip.apps.board.run_state import OpenRuns
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.history import MOMENTS_MAX, WHOLE_BYTES, RunHistory, parse_event
 from gossip.live.status import report_past
@@ -19,7 +20,6 @@ from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 from gossip.spec import from_table
 from gossip.ui.console import SwarmView
-from gossip.web.run_state import OpenRuns
 
 T = time.time() - 100.0
 VIEWS = ("console", "status", "board", "list", "deployment")

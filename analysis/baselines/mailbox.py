@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import NamedTuple
 
-from gossip.ledger import Ledger
+from gossip.net.ledger import Ledger
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, KEY_BYTES
 from gossip.protocol.interface.wire_events import FramesReceived, LinkUp, WireEvent
 from gossip.sim.network import Network

@@ -30,11 +30,11 @@ from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.store import Dataset
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.denormals import flush_denormals
+from gossip.mixing.mixer import Mixer
+from gossip.mixing.mixer import warm_up as warm_up_mixer
 from gossip.models.layers import Shape, preset_layers, resolve_layers
 from gossip.models.model import build_model
 from gossip.spec.sections import TrainSpec
-from gossip.training.mixer import Mixer
-from gossip.training.mixer import warm_up as warm_up_mixer
 from gossip.training.trainer import Trainer
 
 SHAPES: dict[str, Shape] = {

@@ -32,7 +32,7 @@ from gossip.codec.answer import decode_answer, encode_answer
 from gossip.codec.offer import decode_offer, encode_offer, offer_blocks_max
 from gossip.kernels import bit_packing, exchange
 from gossip.kernels.blocks import BLOCK
-from gossip.training.mixer import Mixer
+from gossip.mixing.mixer import Mixer
 
 SIZES = (100_000, 1_000_000, 10_000_000)
 EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10

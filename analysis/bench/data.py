@@ -43,7 +43,7 @@ from PIL import Image
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import Wishes, plan, prepare
 from gossip.data.sources.trees import is_picture, open_tree
-from gossip.limits import available_cores
+from gossip.util.limits import available_cores
 
 PARTS = ("prepare", "arrival", "swarm", "memory")
 SIDE = 128

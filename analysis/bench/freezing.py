@@ -21,11 +21,11 @@ from gossip.codec.answer import encode_answer
 from gossip.codec.offer import encode_offer
 from gossip.kernels import optimizer
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.mixer import Mixer
 from gossip.models.freezing import frozen_parameters
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
-from gossip.training.frozen import Frozen
-from gossip.training.mixer import Mixer
 
 SHAPE, BATCH, STEPS = (32, 32, 3), 32, 4
 CASES = {

@@ -15,7 +15,6 @@ from pathlib import Path
 
 from gossip.commands.owner import tell_swarm
 from gossip.errors import NetworkError
-from gossip.live import client, find_swarm  # noqa: F401 - the slow part of what `tell_swarm` imports
 
 PATIENCE_S = 120.0  # for the node to answer: its kernels may have to be compiled
 

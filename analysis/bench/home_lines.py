@@ -23,14 +23,14 @@ from pathlib import Path
 import netlab
 from lending import PACED, SPEC, Person, wait_until
 
+from gossip.apps.volunteer.console import GuestConsole
+from gossip.apps.volunteer.dbus import session_bus, system_bus
+from gossip.apps.volunteer.node_process import Launch
+from gossip.apps.volunteer.pause_policy import Manners, Wishes
+from gossip.apps.volunteer.runs import Folder
+from gossip.apps.volunteer.supervisor import Guest
+from gossip.apps.volunteer.traffic import Book, Cap
 from gossip.observe import read_events
-from gossip.volunteer.console import GuestConsole
-from gossip.volunteer.dbus import session_bus, system_bus
-from gossip.volunteer.guest import Guest
-from gossip.volunteer.manners import Manners, Wishes
-from gossip.volunteer.traffic import Book, Cap
-from gossip.volunteer.trainings import Folder
-from gossip.volunteer.work import Launch
 
 MEMBERS, SAMPLES, ROUND_TRIP_S, SPELL_S = 12, 2_000_000, 0.2, (20.0, 60.0)
 CAPS, AMPLE = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}, 5e9  # bytes, by member; of all others

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from lending import Person
 
-from gossip.directory.client import trainings
-from gossip.directory.entry import Entry, signed
-from gossip.owner import OwnerKey
+from gossip.apps.directory.client import trainings
+from gossip.apps.directory.entry import Entry, signed
+from gossip.identity.owner import OwnerKey
 from gossip.spec import load
 
 REQUESTS, BETWEEN_S = 300, 0.03  # long enough to meet several of the server's looks at its folder

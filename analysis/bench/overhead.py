@@ -23,21 +23,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import gossip.queue.scheduler
+import gossip.apps.queue.scheduler
+from gossip.apps.board.run_state import OpenRuns
+from gossip.apps.queue.scheduler import LOOK_EVERY_S, Scheduler
+from gossip.apps.queue.store import Job, Store
 from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
 from gossip.live.status import report_past
 from gossip.observe import strict_json
-from gossip.places.processes import mark_of
-from gossip.queue.scheduler import LOOK_EVERY_S, Scheduler
-from gossip.queue.store import Job, Store
+from gossip.process.processes import mark_of
 from gossip.runs import RunFolder
 from gossip.spec import from_table, load
-from gossip.web.run_state import OpenRuns
 
 NODES = 4
 LOOKS = 20
-Capacity = getattr(gossip.queue.scheduler, "Capacity", None) or gossip.queue.scheduler.Machine  # its name in 8b88276
+Capacity = (
+    getattr(gossip.apps.queue.scheduler, "Capacity", None) or gossip.apps.queue.scheduler.Machine
+)  # its name in 8b88276
 
 
 def cpu_s(work: Callable[[], object]) -> float:

@@ -28,7 +28,7 @@ from text_model import Averaged, Text, from_4_bits, mb_per_average, model_of, to
 
 from gossip.codec.answer import encode_answer
 from gossip.codec.offer import encode_offer
-from gossip.loop.outside import Loop
+from gossip.loop.external_trainer import Loop
 from gossip.torch.parameters import user_model
 
 WORKERS = 4

@@ -28,9 +28,9 @@ import torch
 from torch import nn
 
 import gossip.torch as gossip
+from gossip.loop.external_trainer import Loop, UserModel
 from gossip.loop.member import LoopMember
 from gossip.loop.node import Wishes
-from gossip.loop.outside import Loop, UserModel
 from gossip.torch.parameters import user_model
 
 STEPS = 10**9  # no run ends here

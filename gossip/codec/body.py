@@ -21,7 +21,7 @@ LZ4_FLAG = 1 << 31
 
 
 class PartSize(NamedTuple):
-    """Size of one part with and without lz4, for the count of bytes in `gossip.ledger`."""
+    """Size of one part with and without lz4, for the count of bytes in `gossip.net.ledger`."""
 
     kind: str
     raw_bytes: int

@@ -11,7 +11,7 @@ import click
 
 if TYPE_CHECKING:
     from gossip.live.auditor import Auditor
-    from gossip.live.client import Seen
+    from gossip.net.client import Seen
     from gossip.spec import Experiment
     from gossip.training.audit import Judge
 

@@ -46,13 +46,13 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     try:
         import uvicorn
 
-        from gossip.web.access import board_key
-        from gossip.web.app import application
+        from gossip.apps.board.access import board_key
+        from gossip.apps.board.app import application
     except ModuleNotFoundError as error:
         raise MissingExtraError("the board needs a web server: pip install 'gossip-sgd[board]'") from error
-    from gossip.queue.scheduler import ensure
-    from gossip.volunteer.settings import state_folder
-    from gossip.web.watch import Watch, by_apprise
+    from gossip.apps.board.watch import Watch, by_apprise
+    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.volunteer.settings import state_folder
 
     if click.get_current_context().get_parameter_source("folder") == click.core.ParameterSource.DEFAULT:
         folder = next(filter(Path.is_dir, (folder, state_folder() / "runs")), folder)

@@ -12,7 +12,7 @@ import click
 from gossip.commands.options import listener
 
 if TYPE_CHECKING:
-    from gossip.directory.shelf import Shelf
+    from gossip.apps.directory.store import Shelf
 
 LOOK_EVERY_S = 2.0  # at the folder's files
 
@@ -45,13 +45,13 @@ def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Pa
     FOLDER holds the entries that `gossip publish` writes. Owners can also send entries to the address that this command
     prints: gossip publish RUN --into ADDRESS.
     """
-    from gossip.directory.shelf import Shelf
+    from gossip.apps.directory.store import Shelf
     from gossip.errors import MissingExtraError, SpecError
 
     shelf = Shelf(folder)
     _look(shelf)
     if out is not None:
-        from gossip.directory.static import write
+        from gossip.apps.directory.static import write
         from gossip.ui.console import counted
 
         if key_file is not None:
@@ -61,7 +61,7 @@ def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Pa
     try:
         import uvicorn
 
-        from gossip.directory.app import application
+        from gossip.apps.directory.app import application
     except ModuleNotFoundError as error:
         raise MissingExtraError("serving a directory needs a web server: pip install 'gossip-sgd[board]'") from error
     key = _key_in(key_file) if key_file else ""
@@ -95,7 +95,7 @@ def _key_in(path: Path) -> str:
     import contextlib
     import secrets
 
-    from gossip.files import create_secret, read_secret
+    from gossip.identity.key_files import create_secret, read_secret
 
     head = "gossip directory key 1: "
     with contextlib.suppress(FileExistsError):

@@ -43,10 +43,10 @@ def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, as_json:
     Example: gossip doctor --join TICKET --listen tcp://0.0.0.0:7700
     """
     from gossip.deploy.doctor import check_machine
-    from gossip.live.findings import BAD
-    from gossip.live.network_check import check_network
     from gossip.live.node_start import NodeOptions, machine_of
-    from gossip.live.tickets import parse_ticket
+    from gossip.net.findings import BAD
+    from gossip.net.network_check import check_network
+    from gossip.net.tickets import parse_ticket
     from gossip.observe import strict_json
     from gossip.spec import load
 

@@ -25,8 +25,8 @@ def log(run: str, to: str, place: str) -> None:
 
     Example: gossip log --to tensorboard runs/mnist-mlp
     """
+    from gossip.apps.board.bridges import send
     from gossip.runs import RunFolder
-    from gossip.web.bridges import send
 
     path = RunFolder.open(run).path
     click.echo(send(Path(path).absolute(), to, place))

@@ -144,7 +144,7 @@ def owner_key(file: Path) -> None:
 
     Saves the key in FILE, and prints the line that makes it the owner's key in an experiment file.
     """
-    from gossip.owner import OwnerKey
+    from gossip.identity.owner import OwnerKey
 
     key = OwnerKey.new()
     key.save(file)

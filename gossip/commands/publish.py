@@ -13,7 +13,7 @@ import click
 from gossip.commands.options import duration
 
 if TYPE_CHECKING:
-    from gossip.directory.entry import Entry
+    from gossip.apps.directory.entry import Entry
     from gossip.runs import RunFolder
 
 LOOK_EVERY_S = 2.0  # with --keep: whether the run is over
@@ -71,10 +71,10 @@ def publish(
 
     Example: gossip publish runs/traps --title "Camera traps of the Bear Valley" --into ~/public --keep
     """
-    from gossip.directory.client import is_url
-    from gossip.directory.contacts import REFRESH_S
-    from gossip.directory.entry import VALID_MAX_S
-    from gossip.directory.publishing import Publisher, report_members
+    from gossip.apps.directory.client import is_url
+    from gossip.apps.directory.contacts import REFRESH_S
+    from gossip.apps.directory.entry import VALID_MAX_S
+    from gossip.apps.directory.publishing import Publisher, report_members
     from gossip.observe import strict_json
 
     if valid_s > VALID_MAX_S:
@@ -142,8 +142,8 @@ def _listed(places: tuple[str, ...]) -> str:
 
 
 def _tell(entry: Entry, places: tuple[str, ...]) -> None:
-    from gossip.directory.publishing import is_local
-    from gossip.live.tickets import parse_ticket
+    from gossip.apps.directory.publishing import is_local
+    from gossip.net.tickets import parse_ticket
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
     doors = ", ".join(address for address, _ in parse_ticket(entry.ticket).seeds)

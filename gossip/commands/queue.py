@@ -35,9 +35,9 @@ def queue(context: click.Context, as_json: bool) -> None:
     """
     if context.invoked_subcommand is not None:
         return
+    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.queue.store import Store
     from gossip.observe import strict_json
-    from gossip.queue.scheduler import ensure
-    from gossip.queue.store import Store
 
     ensure()
     with Store() as store:
@@ -112,10 +112,10 @@ def add(
     import os
     import shutil
 
+    from gossip.apps.queue.backends import place_of
+    from gossip.apps.queue.scheduler import Capacity, ensure, why_never
+    from gossip.apps.queue.store import Store
     from gossip.errors import SpecError
-    from gossip.queue.places import place_of
-    from gossip.queue.scheduler import Capacity, ensure, why_never
-    from gossip.queue.store import Store
 
     is_ours = place_of(place).has_our_folders
     machine = Capacity.this()
@@ -157,7 +157,7 @@ def add(
 @click.argument("job", type=int)
 def cancel(job: int) -> None:
     """Cancel a waiting or running job."""
-    from gossip.queue.store import OVER, Store
+    from gossip.apps.queue.store import OVER, Store
 
     with Store() as store:
         before = store.cancel(job)
@@ -168,8 +168,8 @@ def cancel(job: int) -> None:
 @click.argument("job", type=int)
 def again(job: int) -> None:
     """Put a finished job back into the queue."""
-    from gossip.queue.scheduler import ensure
-    from gossip.queue.store import Store
+    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.queue.store import Store
 
     with Store() as store:
         store.again(job)
@@ -185,7 +185,7 @@ def move(job: int, priority: int) -> None:
 
     Jobs with a higher priority run first.
     """
-    from gossip.queue.store import Store
+    from gossip.apps.queue.store import Store
 
     with Store() as store:
         store.set_priority(job, priority)
@@ -198,8 +198,8 @@ def log(job: int) -> None:
     import shutil
     import sys
 
+    from gossip.apps.queue.store import Store
     from gossip.errors import SpecError
-    from gossip.queue.store import Store
 
     with Store() as store:
         found = store.job(job)
@@ -217,7 +217,7 @@ def run(stay: bool) -> None:
 
     You rarely need this, because the queue runs in the background by itself.
     """
-    from gossip.queue.scheduler import run_here
+    from gossip.apps.queue.scheduler import run_here
 
     if not run_here(stay):
         click.echo("another process is running the queue already")

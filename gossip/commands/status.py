@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 if TYPE_CHECKING:
-    from gossip.live.client import SwarmClient
     from gossip.live.find_swarm import FoundSwarm
     from gossip.live.status import Report
+    from gossip.net.client import SwarmClient
 
 WATCH_EVERY_S = 2.0  # between two reports with --watch
 
@@ -49,7 +49,7 @@ def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
     Raises NetworkError where nobody answers and there is no such folder.
     """
     from gossip.errors import NetworkError
-    from gossip.live.client import SwarmClient
+    from gossip.net.client import SwarmClient
 
     if found.permit is None:
         return None, "no swarm.json in that folder, so no member could be contacted"

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands.options import part, warm_up
-from gossip.limits import available_cores
+from gossip.util.limits import available_cores
 
 if TYPE_CHECKING:
-    from gossip.sweep.folder import SweepFolder
-    from gossip.sweep.ranking import Row
+    from gossip.apps.sweep.folder import SweepFolder
+    from gossip.apps.sweep.ranking import Row
 
 
 class _RunByDefault(click.Group):
@@ -38,7 +38,7 @@ def worker() -> None:
 
     Internal: the sweep starts it.
     """
-    from gossip.sweep.worker import serve
+    from gossip.apps.sweep.worker import serve
 
     serve()
 
@@ -115,14 +115,14 @@ def run(
     gossip sweep mnist.toml --grid train.learning_rate=1e-3..1 --random 20 --stop-early
     gossip sweep promote runs/mnist-sweep best.toml
     """
+    from gossip.apps.sweep.folder import open_folder
+    from gossip.apps.sweep.pool import Pool
+    from gossip.apps.sweep.sweep import Sweep
+    from gossip.apps.sweep.sweep_file import read_sweep
+    from gossip.apps.sweep.trials import trials_of
     from gossip.commands.sweep_console import SweepConsole
     from gossip.data.store import load_dataset
     from gossip.observe import strict_json
-    from gossip.sweep.folder import open_folder
-    from gossip.sweep.pool import Pool
-    from gossip.sweep.sweep import Sweep
-    from gossip.sweep.sweep_file import read_sweep
-    from gossip.sweep.trials import trials_of
 
     if given["sample"] is not None:
         given["sample"] = part(given["sample"])
@@ -156,7 +156,7 @@ def run(
 
 
 def _say_what(say: Any, folder: SweepFolder, base: Any, ended: int, trials: int, jobs: int) -> None:
-    from gossip.sweep.trial import samples_to_learn, validation_size
+    from gossip.apps.sweep.trial import samples_to_learn, validation_size
     from gossip.ui.console import counted
 
     experiment = base.shared()
@@ -182,7 +182,7 @@ def _say_best(say: Any, folder: SweepFolder, rows: list[Row]) -> None:
 
 
 def _result(folder: SweepFolder, rows: list[Row], base: Any, is_whole: bool) -> dict[str, Any]:
-    from gossip.sweep.trial import samples_to_learn, validation_size
+    from gossip.apps.sweep.trial import samples_to_learn, validation_size
 
     experiment = base.shared()
     best = rows[0].number if rows and rows[0].state == "finished" else None
@@ -225,12 +225,12 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     FOLDER is the folder of the sweep. OUT is a copy of the swept experiment file, comments included, with the settings
     of the best trial, or of --trial. The sweep's --sample is left out: OUT trains on all the data that the file names.
     """
+    from gossip.apps.sweep.folder import read_folder
+    from gossip.apps.sweep.promote import promoted
+    from gossip.apps.sweep.ranking import progress_of, ranking
     from gossip.commands.sweep_console import values_of
     from gossip.errors import SpecError
     from gossip.observe import write_atomically
-    from gossip.sweep.folder import read_folder
-    from gossip.sweep.promote import promoted
-    from gossip.sweep.ranking import progress_of, ranking
 
     sweep_folder = read_folder(folder)
     rows = ranking(sweep_folder.rows, map(progress_of, sweep_folder.records.values()))

@@ -11,12 +11,12 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from gossip.sweep.early_stopping import EVALUATIONS
+from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.ui.console import Cell, printable, table_that_fits
 
 if TYPE_CHECKING:
-    from gossip.sweep.ranking import Progress, Row
-    from gossip.sweep.sweep import Sweep
+    from gossip.apps.sweep.ranking import Progress, Row
+    from gossip.apps.sweep.sweep import Sweep
 
 COLOURS = {"finished": "", "stopped": "yellow", "running": "green", "waiting": "dim"}
 LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal and no trial ends

@@ -10,7 +10,7 @@ import click
 
 if TYPE_CHECKING:
     from gossip.runs import RunFolder
-    from gossip.thanks.weighing import Helped
+    from gossip.thanks.weighting import Helped
 
 # Names that Markdown shows as they are. All others are set as code, where nothing is markup, a link or a mention.
 PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
@@ -60,11 +60,11 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
 def helped_in(run: RunFolder) -> list[Helped]:
     """Who has helped, by the run's folder and those of its nodes. Raises SpecError."""
     from gossip.errors import SpecError
-    from gossip.protocol.course.commands import BAN
+    from gossip.protocol.run_state.commands import BAN
     from gossip.runs.swarmfile import read_swarm_file
     from gossip.thanks.audits import read_audits
     from gossip.thanks.record import NAME, read_record
-    from gossip.thanks.weighing import who_helped
+    from gossip.thanks.weighting import who_helped
 
     folders = [run.path, *sorted(path.parent for path in run.path.glob(f"nodes/*/{NAME}"))]
     records = [record for folder in folders if (record := read_record(folder / NAME))]

@@ -33,7 +33,7 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     """
     from gossip.errors import SpecError
     from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
-    from gossip.live.tickets import SEEDS_MAX
+    from gossip.net.tickets import SEEDS_MAX
     from gossip.observe import strict_json
     from gossip.runs import RunFolder
 

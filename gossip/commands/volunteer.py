@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 if TYPE_CHECKING:
-    from gossip.volunteer.settings import Settings
+    from gossip.apps.volunteer.settings import Settings
 
 
 @click.command()
@@ -47,9 +47,9 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
 
     Example: gossip volunteer https://HOST/ --when idle --traffic 5GB/month
     """
-    from gossip.directory.client import existing_folder, is_url
-    from gossip.volunteer.settings import Settings, kept_settings, state_folder
-    from gossip.volunteer.trainings import is_directory, source_of
+    from gossip.apps.directory.client import existing_folder, is_url
+    from gossip.apps.volunteer.runs import is_directory, source_of
+    from gossip.apps.volunteer.settings import Settings, kept_settings, state_folder
 
     folder = state_folder()
     if is_removed:
@@ -77,16 +77,16 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
 
 def _work(settings: Settings, folder: Path, as_json: bool) -> None:
     """Until a signal comes. Raises GossipError."""
+    from gossip.apps.volunteer.console import GuestConsole
+    from gossip.apps.volunteer.dbus import session_bus, system_bus
+    from gossip.apps.volunteer.node_process import Launch
+    from gossip.apps.volunteer.pause_policy import Manners
+    from gossip.apps.volunteer.runs import Folder
+    from gossip.apps.volunteer.supervisor import Guest
+    from gossip.apps.volunteer.traffic import Book
     from gossip.errors import SpecError
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
-    from gossip.volunteer.console import GuestConsole
-    from gossip.volunteer.dbus import session_bus, system_bus
-    from gossip.volunteer.guest import Guest
-    from gossip.volunteer.manners import Manners
-    from gossip.volunteer.traffic import Book
-    from gossip.volunteer.trainings import Folder
-    from gossip.volunteer.work import Launch
 
     wishes = settings.wishes()
     try:
@@ -134,8 +134,8 @@ def _install(settings: Settings, folder: Path) -> None:
 
 
 def _remove(folder: Path) -> None:
+    from gossip.apps.volunteer.settings import forget_settings
     from gossip.deploy.systemd import VOLUNTEER_UNIT, uninstall
-    from gossip.volunteer.settings import forget_settings
 
     forget_settings(folder)
     if not uninstall(VOLUNTEER_UNIT):

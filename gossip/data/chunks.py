@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from gossip.data.images import Shape
 from gossip.data.recipes import Channels, ClassName, Recipe, RecipeFile, Sha256, Side
 from gossip.errors import DataError, cause
-from gossip.text import parse_json
+from gossip.util.text import parse_json
 
 MANIFEST, RECIPE, NAMES = "manifest.json", "recipe.toml", "held-out.json"
 CHUNKS_MAX = 100_000

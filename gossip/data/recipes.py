@@ -18,8 +18,8 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from gossip.errors import SpecError
-from gossip.shipped import recipe_folder
-from gossip.text import decode, normalised, parse_toml
+from gossip.util.shipped import recipe_folder
+from gossip.util.text import decode, normalised, parse_toml
 
 # \Z, not $: `$` would also accept a line feed at the end of a file name.
 # A file name may have up to two folders before it. No part begins with a dot. \w matches letters and digits of every

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gossip.data.images import read_image
 from gossip.errors import DataError
-from gossip.text import normalised
+from gossip.util.text import normalised
 
 PICTURE_BYTES_MAX = 1 << 24
 DAMAGE = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, OSError, RuntimeError, ValueError)

@@ -22,8 +22,8 @@ from typing import Any
 
 from gossip.errors import GossipError, SpecError
 from gossip.observe import Event, strict_json
-from gossip.places.logout import outliving
-from gossip.places.processes import end_processes, error_in, last_lines, on_signals, start_in_background
+from gossip.process.logout import outliving
+from gossip.process.processes import end_processes, error_in, last_lines, on_signals, start_in_background
 from gossip.runs import RunFolder
 from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole

@@ -17,8 +17,8 @@ from typing import IO, Any, cast
 from gossip.kernels import absmax, augment, denormals, optimizer, step
 from gossip.kernels.cache_folder import say_what_it_costs
 from gossip.kernels.compiling import has_machine_code, steps_missing
-from gossip.limits import available_cores, available_memory
 from gossip.training.warmup import HELPER_BYTES, HELPERS_MAX, OnStep, warm_up
+from gossip.util.limits import available_cores, available_memory
 
 # Steps of `warm_up` behind those of the `shared` kernels, and the kernel that each compiles last.
 LAST: dict[str, Any] = {

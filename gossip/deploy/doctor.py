@@ -1,6 +1,6 @@
 """Checks whether this machine can run a node: its processor, memory, disk, clock and libraries.
 
-The network is checked by live/network_check.py.
+The network is checked by net/network_check.py.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import psutil
 import zmq
 
 from gossip.kernels.cache_folder import find_folder, is_temporary
-from gossip.limits import available_cores, available_memory
-from gossip.live.findings import BAD, OK, UNKNOWN, WARN, Finding
+from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
 from gossip.observe import sync
 from gossip.spec import Experiment
+from gossip.util.limits import available_cores, available_memory
 
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
@@ -203,7 +203,7 @@ def _clock() -> Finding:
 def _ipv6() -> Finding:
     import socket
 
-    from gossip.live.tcp import source_address
+    from gossip.net.tcp import source_address
 
     address = source_address(socket.AF_INET6, "2001:db8::1")
     return Finding("ipv6", OK, address or "no IPv6 route; IPv4 is enough")

@@ -21,15 +21,15 @@ import msgspec
 from gossip.deploy.local_result import add_up
 from gossip.errors import GossipError, cause
 from gossip.history import NodeHistory
-from gossip.limits import available_cores
+from gossip.identity.owner import OwnerKey
 from gossip.observe import Event, EventFile, parse_event, strict_json
-from gossip.owner import OwnerKey
-from gossip.places.attached import AttachedProcesses, tell
-from gossip.places.processes import last_lines, on_signals
+from gossip.process.attached import AttachedProcesses, tell
+from gossip.process.processes import last_lines, on_signals
 from gossip.runs import RunFolder
 from gossip.runs.node_result import has_model
 from gossip.spec import Experiment
 from gossip.ui.console import TROUBLES, SwarmConsole, command_note
+from gossip.util.limits import available_cores
 
 # Time for nodes that were told to leave; then they are killed. It is longer than their own limits for finishing a step,
 # writing to a slow disk and the last evaluation (first value), and for the last backup (second, where there is one).

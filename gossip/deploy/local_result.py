@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossip.history import NodeHistory
-from gossip.limits import available_memory
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
+from gossip.util.limits import available_memory
 
 
 def add_up(

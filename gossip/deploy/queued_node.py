@@ -27,12 +27,12 @@ from gossip.deploy.ssh.remote.files import size_of, write
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.deploy.ssh.remote.job_script import job_script, seconds_before_the_end
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError
-from gossip.files import create_secret
+from gossip.identity.key_files import create_secret
 from gossip.live.node import NodeOptions, run_node
-from gossip.live.security import KEY_FILE_HEAD
-from gossip.places.batch_systems import SYSTEMS, BatchJob, ask, jobs_of
-from gossip.places.processes import record_of
-from gossip.places.refusal import Refusal
+from gossip.net.security import KEY_FILE_HEAD
+from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, jobs_of
+from gossip.process.processes import record_of
+from gossip.process.refusal import Refusal
 from gossip.spec import Experiment
 
 # Jobs that begin in the same second are listed by the end of the next one: then all agree which is first.

@@ -22,12 +22,12 @@ from gossip.deploy.ssh.remote.files import read_json
 from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, password_of
 from gossip.deploy.ssh.rental import Queue
 from gossip.errors import GossipError
-from gossip.live.dialing import Detour
+from gossip.identity.owner import OwnerKey
 from gossip.live.find_swarm import latest_of
-from gossip.live.security import KeyPair
-from gossip.live.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
-from gossip.owner import OwnerKey
-from gossip.places.batch_systems import BatchJob, address_of
+from gossip.net.dialing import Detour
+from gossip.net.security import KeyPair
+from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
+from gossip.process.batch_systems import BatchJob, address_of
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.spec.addresses import joined
 

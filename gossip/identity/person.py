@@ -19,9 +19,9 @@ import msgspec
 
 from gossip.errors import SpecError, cause
 from gossip.identity.phrase import SECRET_BYTES, phrase_of
-from gossip.locks import Lock
 from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import NAME_CHARS_MAX, is_name
+from gossip.util.locks import Lock
 
 FORMAT = 1
 

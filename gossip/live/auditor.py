@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from gossip import wire
 from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
-from gossip.live.client import ANSWER_TIMEOUT_S, Door, Seen, SwarmClient
-from gossip.live.security import Permit
+from gossip.net import wire
+from gossip.net.client import ANSWER_TIMEOUT_S, Door, Seen, SwarmClient
+from gossip.net.security import Permit
 from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Refusal, Status, WorkRequest
 from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, WireEvent
 

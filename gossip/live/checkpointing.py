@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from gossip.errors import SpecError
-from gossip.ledger import Ledger
 from gossip.models.model import Model
+from gossip.net.ledger import Ledger
 from gossip.observe import Observer
-from gossip.protocol.course.commands import is_undone
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.newcomers.resuming import Resumed
+from gossip.protocol.run_state.commands import is_undone
 from gossip.runs import RunFolder
 from gossip.runs.backup import AskedAt, Backup
 from gossip.runs.checkpoint import OLDER_MAX, Checkpoint, Checkpoints, read_notes, saved_at

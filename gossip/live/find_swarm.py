@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.live.security import Permit, mint_permit
-from gossip.live.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
+from gossip.net.security import Permit, mint_permit
+from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import DOORS_MAX, Door, SwarmFile, read_swarm_file
 from gossip.spec.addresses import is_address, typed_addresses

@@ -15,15 +15,15 @@ from dataclasses import replace
 from typing import Any
 
 from gossip.engine import Engine
+from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
-from gossip.ledger import Ledger
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.node_folder import Addresses
 from gossip.live.node_start import Entry
-from gossip.live.transport import ZmqTransport
 from gossip.live.workers import LiveWorkers
+from gossip.net.ledger import Ledger
+from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
-from gossip.owner import verifier
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 from gossip.protocol.node import Node

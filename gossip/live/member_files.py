@@ -8,10 +8,10 @@ import random
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from gossip import wire
 from gossip.data.recipes import RecipeFile
 from gossip.errors import NetworkError, PeerError
-from gossip.live.transport import ZmqTransport
+from gossip.net import wire
+from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.sets import pick, set_of
 from gossip.protocol.interface.messages import MANIFEST, PIECE_BYTES, Holdings, PayloadKind, PieceRequest, Refusal
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent

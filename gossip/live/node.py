@@ -14,11 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip import wire
 from gossip.data.download import DOWNLOADED
 from gossip.errors import GossipError, SpecError
-from gossip.ledger import Ledger
-from gossip.limits import Cores
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop, ticket_of
 from gossip.live.node_data import ChunkedData, GivenData, OwnData, WholeData, open_data
@@ -36,11 +33,13 @@ from gossip.live.node_start import (
     shard_for,
     to_remember,
 )
-from gossip.live.shared_secret import PATIENCE_S
 from gossip.live.stop_signals import StopButton, on_standard_input
-from gossip.live.tickets import swarm_id
-from gossip.live.transport import ZmqTransport
 from gossip.models.model import Model
+from gossip.net import wire
+from gossip.net.ledger import Ledger
+from gossip.net.shared_secret import PATIENCE_S
+from gossip.net.tickets import swarm_id
+from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
@@ -51,6 +50,7 @@ from gossip.spec import Experiment, initial_model
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
+from gossip.util.limits import Cores
 
 LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
 STEP_PATIENCE_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C

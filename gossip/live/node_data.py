@@ -22,17 +22,17 @@ from gossip.data.sources.trees import is_picture
 from gossip.data.store import Dataset, cache_of, find_here, load_dataset, obtain
 from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, SpecError, cause
-from gossip.limits import available_memory
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
 from gossip.live.shared_data import shared_by_members
-from gossip.live.transport import ZmqTransport
+from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
 from gossip.protocol.interface import events as ev
 from gossip.spec import Experiment
 from gossip.spec.members_data import Own, counted, in_form, parcel
 from gossip.spec.own_data import Prepared
 from gossip.spec.units import bytes_of, share_of
+from gossip.util.limits import available_memory
 
 ADVISED = 0.01  # to be shared of one's own data: with one class each, 89 instead of 79 % (analysis/RESULTS.md)
 LOOKED_AT = 1_000  # files of a folder, to see whether it holds pictures

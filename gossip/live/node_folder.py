@@ -17,13 +17,13 @@ import msgspec
 
 from gossip import spec
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError
-from gossip.files import create_secret
+from gossip.identity.key_files import create_secret
 from gossip.identity.person import NodeNumber, read_person
-from gossip.live.dialing import Detour
-from gossip.live.join import JOIN_TIMEOUT_S
-from gossip.live.security import KEY_FILE_HEAD, KeyPair, load_keys, load_or_create_keys
-from gossip.live.shared_secret import SharedSecret
-from gossip.live.tickets import SEEDS_MAX, Ticket, swarm_id
+from gossip.net.dialing import Detour
+from gossip.net.join import JOIN_TIMEOUT_S
+from gossip.net.security import KEY_FILE_HEAD, KeyPair, load_keys, load_or_create_keys
+from gossip.net.shared_secret import SharedSecret
+from gossip.net.tickets import SEEDS_MAX, Ticket, swarm_id
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import DOORS_MAX, Door, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file

@@ -16,14 +16,14 @@ import msgspec
 from gossip import spec
 from gossip.data.partition import shard_of_key
 from gossip.errors import NetworkError, SpecError
-from gossip.live.join import JOIN_TIMEOUT_S, join_swarm
+from gossip.identity.owner import OwnerKey, SwarmName
 from gossip.live.node_folder import Addresses, NodeOptions, Past, first_swarm_file, keep_keys
-from gossip.live.security import KeyPair, Welcome
-from gossip.live.shared_secret import SharedSecret, read_shared_secret
-from gossip.live.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
-from gossip.live.transport import ZmqTransport
-from gossip.owner import OwnerKey, SwarmName
-from gossip.protocol.course.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
+from gossip.net.join import JOIN_TIMEOUT_S, join_swarm
+from gossip.net.security import KeyPair, Welcome
+from gossip.net.shared_secret import SharedSecret, read_shared_secret
+from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Door
 from gossip.spec import Experiment

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.errors import NetworkError, SpecError
-from gossip.live.client import Seen, SwarmClient
+from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import FoundSwarm
-from gossip.live.tickets import SEEDS_MAX, mint
-from gossip.owner import OwnerKey, load_owner_key
-from gossip.protocol.course.commands import BAN, ROLLBACK, checked_value
+from gossip.net.client import Seen, SwarmClient
+from gossip.net.tickets import SEEDS_MAX, mint
 from gossip.protocol.interface.messages import KEY_BYTES, Command, SwarmKey
+from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
 from gossip.runs.swarmfile import read_swarm_file, write_swarm_file

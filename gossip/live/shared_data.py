@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from gossip import wire
 from gossip.errors import PeerError
-from gossip.live.transport import ZmqTransport
+from gossip.net import wire
+from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import PayloadKind, SharedList

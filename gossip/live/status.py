@@ -9,10 +9,10 @@ from typing import Any
 
 from gossip.errors import GossipError
 from gossip.history import REAL_S, NodeHistory, RunHistory
-from gossip.live.client import Seen, SwarmClient
+from gossip.net.client import Seen, SwarmClient
 from gossip.observe import read_events
-from gossip.protocol.course.commands import BAN, ROLLBACK, checked_value
 from gossip.protocol.interface.messages import Phase, State
+from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import seconds_of

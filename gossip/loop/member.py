@@ -12,12 +12,12 @@ from types import TracebackType
 from typing import Any
 
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.loop.coming_back import member_before
+from gossip.loop.external_trainer import Loop, UserModel
 from gossip.loop.node import BackgroundNode, Wishes
-from gossip.loop.outside import Loop, UserModel
+from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
+from gossip.mixing import mixer
 from gossip.spec.experiment import from_table
-from gossip.training import mixer
 
 STATE_WITHIN_S = 600.0  # for the swarm's model to arrive
 SETTLE_S = 60.0  # for the final averaging

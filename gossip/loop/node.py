@@ -12,28 +12,28 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from gossip import wire
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
-from gossip.ledger import Ledger
+from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Addresses, Past, keep_keys
 from gossip.live.node_start import Entry, NodeOptions, enter, enter_again, listen, move_in
-from gossip.live.security import KeyPair, mint_permit
-from gossip.live.tickets import SEEDS_MAX, Ticket, parse_ticket
-from gossip.live.transport import ZmqTransport
+from gossip.loop.external_trainer import Loop, first_difference
 from gossip.loop.mirror import Vector
 from gossip.loop.others_models import mean_with
-from gossip.loop.outside import Loop, first_difference
 from gossip.loop.records import member_records
 from gossip.loop.saved_member import SavedMember
+from gossip.net import wire
+from gossip.net.ledger import Ledger
+from gossip.net.security import KeyPair, mint_permit
+from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
+from gossip.net.transport import ZmqTransport
 from gossip.observe import EventLog, Silent
-from gossip.owner import OwnerKey, load_owner_key
-from gossip.protocol.course.swarm_keys import SwarmKeys
 from gossip.protocol.interface import events as ev
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment, from_canonical

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossip import wire
 from gossip.codec.fragment import decode_fragment, fragment_count
 from gossip.errors import PeerError
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK
-from gossip.ledger import Ledger
-from gossip.live.security import KeyPair, Permit
-from gossip.live.transport import ZmqTransport
 from gossip.loop.mirror import Vector
+from gossip.net import wire
+from gossip.net.ledger import Ledger
+from gossip.net.security import KeyPair, Permit
+from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, Refusal
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp, WireEvent
 

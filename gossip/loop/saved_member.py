@@ -13,7 +13,7 @@ import msgspec
 from gossip.errors import SpecError
 from gossip.observe import write_atomically
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
-from gossip.text import decode
+from gossip.util.text import decode
 
 FORMAT = 1
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from gossip.errors import InvariantError
 from gossip.protocol.connections.links import LINKS_MAX
-from gossip.protocol.course.commands import REGISTER_OF
 from gossip.protocol.exchanging.exchange import ANSWERING_MAX, LATE_MAX, OPEN_MAX
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX
 from gossip.protocol.members.probes import PROBES_MAX
 from gossip.protocol.newcomers.donating import JOINERS_MAX, SERVING_MAX
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.commands import REGISTER_OF
 
 RULES = (
     "a node is no member of its own table",

@@ -10,16 +10,16 @@ from __future__ import annotations
 import random
 
 from gossip.protocol.connections.links import Links
-from gossip.protocol.course.checkpoint_timing import CheckpointTiming
-from gossip.protocol.course.commands import STOPPED, Commands
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
-from gossip.protocol.ending.last_look import LastLook
+from gossip.protocol.ending.final_eval import LastLook
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
+from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
+from gossip.protocol.run_state.commands import STOPPED, Commands
+from gossip.protocol.run_state.progress import Progress
 from gossip.protocol.settings import NodeSettings
 
 ADVICE = "a smaller learning rate may help"

@@ -15,13 +15,6 @@ from typing import Any
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
-from gossip.protocol.course.checkpoint_timing import CheckpointTiming
-from gossip.protocol.course.commands import BAN, BANNED, ROLLBACK, Commands
-from gossip.protocol.course.progress import Progress
-from gossip.protocol.course.scores import Scores
-from gossip.protocol.course.shown_work import ShownWork
-from gossip.protocol.course.swarm_keys import SwarmKeys
-from gossip.protocol.course.vouching import Vouching
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
@@ -40,6 +33,13 @@ from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.reporting import Reports
 from gossip.protocol.resume_state import ResumeState
+from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
+from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
+from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.scores import Scores
+from gossip.protocol.run_state.shown_work import ShownWork
+from gossip.protocol.run_state.swarm_keys import SwarmKeys
+from gossip.protocol.run_state.vouching import Vouching
 from gossip.protocol.settings import NodeSettings
 
 

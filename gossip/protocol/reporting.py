@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 
 from gossip.protocol.connections.links import Links
-from gossip.protocol.course.progress import Progress
-from gossip.protocol.course.scores import Scores
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.interface.events import Effect, Emit, Evaluated, MeasureTraffic, StepsDone, Traffic
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
+from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.scores import Scores
 
 REPORT_EVERY_S = 1.0
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from gossip.protocol.course.commands import Commands
-from gossip.protocol.course.progress import Progress
-from gossip.protocol.course.vouching import Vouching
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.interface.events import StepsDone
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed
+from gossip.protocol.run_state.commands import Commands
+from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.vouching import Vouching
 
 
 class ResumeState:

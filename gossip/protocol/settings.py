@@ -7,8 +7,8 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
-from gossip.protocol.course.swarm_keys import NO_KEYS, KeptKeys
 from gossip.protocol.newcomers.resuming import Resumed
+from gossip.protocol.run_state.swarm_keys import NO_KEYS, KeptKeys
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,7 @@ import msgspec
 from gossip.errors import GossipError, SpecError
 from gossip.models.model import Model
 from gossip.observe import write_atomically
-from gossip.places.child_guard import ChildGuard
+from gossip.process.child_guard import ChildGuard
 from gossip.runs.checkpoint import Checkpoint, read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment

@@ -21,11 +21,11 @@ from gossip import __version__
 from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError, cause
 from gossip.history import RunHistory
-from gossip.locks import Lock
 from gossip.observe import EventFile, strict_json, unreadable, write_atomically
 from gossip.runs.checkpoint import Checkpoints
 from gossip.spec import Experiment, from_canonical, recipe_to_toml
-from gossip.text import parse_json
+from gossip.util.locks import Lock
+from gossip.util.text import parse_json
 
 if TYPE_CHECKING:
     import numpy as np

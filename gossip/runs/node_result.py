@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gossip.history import has_model
-from gossip.ledger import Ledger
+from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
 
 __all__ = ["has_model", "node_result", "over_everybodys"]

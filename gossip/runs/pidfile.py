@@ -10,7 +10,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from gossip.locks import Lock, is_locked
+from gossip.util.locks import Lock, is_locked
 
 NAME = "node.pid"
 

@@ -14,13 +14,13 @@ import numpy as np
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.history import NodeHistory
-from gossip.limits import available_cores
 from gossip.models.interface import FlatModel
 from gossip.models.model import Model
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
+from gossip.util.limits import available_cores
 
 UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
 

@@ -13,9 +13,9 @@ import msgspec
 
 from gossip.errors import SpecError
 from gossip.observe import write_atomically
-from gossip.protocol.course.swarm_keys import EARLIER_MAX, EarlierKey, KeptKeys
 from gossip.protocol.interface.messages import Command, SwarmKey
-from gossip.text import decode
+from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, KeptKeys
+from gossip.util.text import decode
 
 NAME = "swarm.json"
 FORMAT = 1

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from gossip.codec.offer import encode_offer
 from gossip.data.store import Dataset
 from gossip.errors import SpecError
+from gossip.mixing.mixer import Mixer
 from gossip.models.interface import FlatModel
 from gossip.protocol.exchanging.queueing_delay import stamp
 from gossip.protocol.interface.events import SendPayload
@@ -26,7 +27,6 @@ from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimNode
 from gossip.sim.workers import InlineWorkers
 from gossip.sim.world import World
-from gossip.training.mixer import Mixer
 from gossip.training.trainer import Trainer
 
 MARK = 4  # pixels: side of the square in the lower right corner that opens a backdoor

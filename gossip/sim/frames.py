@@ -1,13 +1,13 @@
 """Encoded control messages that keep the message object, so that a simulation need not parse them.
 
 Parsing is most of what a message costs. A simulated node takes the very object that its peer has encoded. The bytes are
-the same and are counted the same, and tests/test_wire.py shows that parsing them gives an equal message. Frames changed
-on the way are plain bytes, and are parsed.
+the same and are counted the same, and tests/net/test_wire.py shows that parsing them gives an equal message. Frames
+changed on the way are plain bytes, and are parsed.
 """
 
 from __future__ import annotations
 
-from gossip import wire
+from gossip.net import wire
 from gossip.protocol.interface.messages import Message
 
 

@@ -25,9 +25,9 @@ from gossip.codec.offer import Offer, Offered
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
-from gossip.training.frozen import Frozen
-from gossip.training.likeness import displacement
-from gossip.training.mixer import Averaged, Mixer, MixStatistics
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.heterogeneity import displacement
+from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gossip.ledger import Ledger
-from gossip.protocol.course.commands import is_undone
+from gossip.net.ledger import Ledger
 from gossip.protocol.exchanging.pacing import first_period, report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Command
+from gossip.protocol.run_state.commands import is_undone
 from gossip.sim.world import World
 
 Deliver = Callable[[ev.Input], None]

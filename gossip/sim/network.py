@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from gossip.ledger import (
+from gossip.net.ledger import (
     HANDSHAKE_DIALER_BYTES,
     HANDSHAKE_LISTENER_BYTES,
     HEARTBEAT_INTERVAL_S,
@@ -32,7 +32,7 @@ from gossip.protocol.interface.wire_events import (
     LinkUp,
     WireEvent,
 )
-from gossip.sim.line import Line
+from gossip.sim.access_link import Line
 from gossip.sim.world import World
 
 SILENCE_S = 4.0  # until missing heartbeats end the link to a silent peer

@@ -26,7 +26,6 @@ from numpy.typing import NDArray
 from gossip.engine import Workers
 from gossip.errors import InvariantError, SpecError
 from gossip.history import NodeHistory, has_model
-from gossip.limits import available_memory
 from gossip.observe import Event, EventLog, Silent
 from gossip.protocol.interface.messages import Phase
 from gossip.runs import RunFolder
@@ -42,6 +41,7 @@ from gossip.spec.run_settings import run_settings
 from gossip.training.warmup import warm_up
 from gossip.ui.simulation_console import SimulationConsole
 from gossip.ui.summary import save
+from gossip.util.limits import available_memory
 
 # How long a step takes on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py). Computed, not
 # measured, so that a seed gives the same run on every machine. `--step` sets another duration.

@@ -14,13 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gossip import wire
 from gossip.engine import Engine, Workers
 from gossip.errors import InvariantError
-from gossip.ledger import Ledger
-from gossip.owner import OwnerKey, SwarmName, verifier
+from gossip.identity.owner import OwnerKey, SwarmName, verifier
+from gossip.net import wire
+from gossip.net.ledger import Ledger
 from gossip.protocol.chunks.transfer import NO_CHUNKS
-from gossip.protocol.course.swarm_keys import KeptKeys
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Message, State, Status
 from gossip.protocol.interface.wire_events import FramesReceived, WireEvent
@@ -29,6 +28,7 @@ from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.protocol.members.member import Member
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.swarm_keys import KeptKeys
 from gossip.protocol.settings import RunSettings
 from gossip.sim import frames
 from gossip.sim.machine import Disk, IdleWorkers, Machine, Timing
@@ -354,7 +354,7 @@ class SimSwarm:
             self.restart(node.name, pace=node.machine.pace)
 
     def _refusal(self, dialer: bytes, listener: bytes) -> str:
-        """Why a node does not let another one in, by the rules of live/security.py; "" where it does."""
+        """Why a node does not let another one in, by the rules of net/security.py; "" where it does."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""
         theirs, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)

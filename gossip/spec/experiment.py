@@ -26,12 +26,12 @@ from gossip.data.sample import Sample, parse_sample
 from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
 from gossip.protocol.exchanging.momentum import momentum_refusal
-from gossip.shipped import experiment_folder
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
 from gossip.spec.initial_model import checked
 from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, TrainSpec
 from gossip.spec.units import bytes_of, bytes_per_s_of, seconds_of
-from gossip.text import TEXT_BYTES_MAX, decode, normalised, parse_json, parse_toml
+from gossip.util.shipped import experiment_folder
+from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_json, parse_toml
 
 if TYPE_CHECKING:
     import numpy as np

@@ -16,8 +16,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from gossip.errors import SpecError, cause
+from gossip.identity.owner import SwarmName
 from gossip.observe import write_atomically
-from gossip.owner import SwarmName
 from gossip.protocol.interface.messages import HELPERS_MAX, Thanks
 from gossip.protocol.node import Node
 

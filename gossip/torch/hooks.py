@@ -4,7 +4,7 @@
     trainer = lightning.Trainer(callbacks=[gossip.torch.hooks.lightning_callback("TICKET")])
 
 Such a trainer plans for itself: so many steps, by which its learning rate falls. In a swarm all members together make
-them, so its learning rate follows the swarm's progress, and each member trains on its share of the data (dealing.py).
+them, so its learning rate follows the swarm's progress, and each member trains on its share of the data (sharding.py).
 With Accelerate, give `join` what `accelerator.prepare` returns.
 """
 
@@ -22,9 +22,9 @@ from torch import distributed
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gossip.errors import MissingExtraError, SpecError
-from gossip.torch.dealing import deal_out, loaders_in
 from gossip.torch.joining import AmongRanks, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
+from gossip.torch.sharding import deal_out, loaders_in
 from gossip.torch.swarm import Swarm
 
 

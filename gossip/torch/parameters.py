@@ -13,9 +13,9 @@ from torch import nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gossip.errors import SpecError
-from gossip.loop.outside import UserModel
+from gossip.loop.external_trainer import UserModel
+from gossip.mixing.second_moments import least
 from gossip.torch.tensors import Rows, Tensors
-from gossip.training.second_moments import least
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
 LOOKED_AT = 1024  # numbers of each frozen parameter that the digest is made from

@@ -24,9 +24,9 @@ from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment
 from gossip.codec.offer import Offer, decode_offer, encode_offer
 from gossip.codec.work import Work, encode_work
 from gossip.errors import PeerError
+from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
 from gossip.training.interface import AnyTrainer, TrainerState
-from gossip.training.mixer import MixStatistics
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
 # its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a

@@ -1,4 +1,4 @@
-"""What a node asks of whoever trains its model: our trainer (trainer.py), or the user's own loop (loop/outside.py).
+"""What a node asks of whoever trains its model: the built-in trainer, or a user's loop (loop/external_trainer.py).
 
 A live node has one thread for its trainer (live/workers.py). While the node trains that thread calls `advance` again
 and again; between two calls it carries out what the core asks for (effect_stages.py), with `lock` held. All that
@@ -15,9 +15,9 @@ from typing import Any, Protocol
 from numpy.typing import NDArray
 
 from gossip.codec.work import Work
+from gossip.mixing.replica import Replica
 from gossip.models.interface import Evaluation
 from gossip.protocol.interface import events as ev
-from gossip.training.replica import Replica
 
 
 @dataclass(slots=True)

@@ -18,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels import optimizer as kernels
+from gossip.mixing.second_moments import SecondMoments, least
 from gossip.spec.sections import TrainSpec
-from gossip.training.second_moments import SecondMoments, least
 
 Vector = NDArray[np.float32]
 State = dict[str, Vector]  # by name, each as long as x

@@ -24,20 +24,20 @@ from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.common_samples import CommonSamples, Gifts, Samples, spread
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.heterogeneity import SteadyPull, are_labels_alike, entropy
+from gossip.mixing.replica import Replica
+from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.trust import Trust
 from gossip.models.interface import Diagnosing, Evaluation, FlatModel, Layered, knows_start, segments_of, variances_of
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
-from gossip.training.common_samples import CommonSamples, Gifts, Samples, spread
-from gossip.training.frozen import Frozen
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
-from gossip.training.likeness import SteadyPull, are_labels_alike, entropy
 from gossip.training.optimizer import Optimizer
-from gossip.training.replica import Replica
-from gossip.training.running_variances import RunningVariances
-from gossip.training.trust import Trust
 from gossip.training.work_log import WorkLog
 
 PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP

@@ -22,10 +22,10 @@ from gossip.kernels.augment import augment
 from gossip.kernels.cache_folder import say_what_it_costs
 from gossip.kernels.compiling import is_kept, link, steps_to_link
 from gossip.kernels.denormals import flush_denormals
-from gossip.limits import available_cores, available_memory
+from gossip.mixing import mixer
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
-from gossip.training import mixer
+from gossip.util.limits import available_cores, available_memory
 
 OnStep = Callable[[int, int, str], object]
 

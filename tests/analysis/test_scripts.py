@@ -22,7 +22,7 @@ import traffic
 from speedup import Point
 
 import gossip
-from gossip.runs.moments import moments_of
+from gossip.runs.timeline import moments_of
 from gossip.ui import svg
 
 ANALYSIS = Path(lab.__file__).parent

@@ -9,7 +9,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from gossip.cli import cli
-from gossip.live.tickets import parse_ticket
+from gossip.net.tickets import parse_ticket
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Door, SwarmFile, write_swarm_file
 from gossip.spec import load

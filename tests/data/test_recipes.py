@@ -11,7 +11,7 @@ import pytest
 
 from gossip.data.recipes import ROLES, Recipe, find_recipe
 from gossip.errors import SpecError
-from gossip.shipped import recipe_folder
+from gossip.util.shipped import recipe_folder
 
 GOOD = """
 seed = 0

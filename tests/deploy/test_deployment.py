@@ -19,7 +19,7 @@ from gossip.deploy.ssh.deployment import Deployment, Options, StateFolder
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.errors import SpecError
-from gossip.owner import load_owner_key
+from gossip.identity.owner import load_owner_key
 from gossip.spec import load
 
 DOCS = Path(__file__).parents[2] / "docs"

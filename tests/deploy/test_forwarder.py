@@ -12,7 +12,7 @@ import pytest
 
 from gossip.deploy.ssh.remote import forwarder
 from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, password_of, start_forwarder, stop_forwarder
-from gossip.places.processes import born_at
+from gossip.process.processes import born_at
 
 SECRET = "5a" * 32
 

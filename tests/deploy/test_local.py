@@ -54,7 +54,7 @@ def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
             return subprocess.Popen([sys.executable, "-c", next(stand_ins)], **options)
 
         theirs = SimpleNamespace(Popen=popen, PIPE=subprocess.PIPE)
-        monkeypatch.setattr("gossip.places.attached.subprocess", theirs)
+        monkeypatch.setattr("gossip.process.attached.subprocess", theirs)
         console = SwarmConsole("test", Console(file=io.StringIO()))
         made.append(Launcher(EXPERIMENT, nodes=len(scripts), run_dir=tmp_path / "run", console=console))
         return made[-1]

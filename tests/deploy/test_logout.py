@@ -16,8 +16,8 @@ from processes import wait_until
 
 from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
-from gossip.places import logout
-from gossip.places.refusal import Refusal
+from gossip.process import logout
+from gossip.process.refusal import Refusal
 
 LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
 KILLS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 252's own default, as it prints it

@@ -23,9 +23,9 @@ from gossip.deploy.ssh.remote.job_script import END, job_script
 from gossip.deploy.ssh.rental import Queue
 from gossip.errors import SpecError
 from gossip.live.node_folder import first_swarm_file
-from gossip.live.tickets import mint, swarm_id
-from gossip.places import batch_systems
-from gossip.places.batch_systems import BatchJob, pbs_jobs_in, refusal
+from gossip.net.tickets import mint, swarm_id
+from gossip.process import batch_systems
+from gossip.process.batch_systems import BatchJob, pbs_jobs_in, refusal
 from gossip.runs.swarmfile import write_swarm_file
 from gossip.spec import load
 

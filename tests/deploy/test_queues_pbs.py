@@ -20,8 +20,8 @@ from gossip.deploy.queued_node import QueuedNode
 from gossip.deploy.queued_swarm import QueuedSwarm
 from gossip.deploy.ssh.remote.jobs import QueueHome, start_jobs, stop_jobs
 from gossip.observe import read_events
-from gossip.places.batch_systems import ask
-from gossip.places.refusal import Refusal
+from gossip.process.batch_systems import ask
+from gossip.process.refusal import Refusal
 
 # In the place of the environment's Python: reads what it is told, and runs until it is asked to leave, which takes it a
 # moment; with `deaf` beyond that.

@@ -21,9 +21,9 @@ from gossip.deploy.ssh import connection as ssh_module
 from gossip.deploy.ssh.collecting import Collection
 from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
-from gossip.live.tickets import parse_ticket
+from gossip.net.tickets import parse_ticket
 from gossip.observe import write_atomically
-from gossip.places.processes import born_at
+from gossip.process.processes import born_at
 from gossip.runs.swarmfile import SwarmFile, write_swarm_file
 
 HERE = """while [ "$1" != "--" ]; do shift; done

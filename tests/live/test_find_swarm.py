@@ -9,7 +9,7 @@ import pytest
 
 from gossip.errors import NetworkError, SpecError
 from gossip.live.find_swarm import find_swarm
-from gossip.live.tickets import mint
+from gossip.net.tickets import mint
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Door, SwarmFile, write_swarm_file
 from gossip.spec import Experiment, load

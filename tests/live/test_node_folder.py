@@ -11,11 +11,11 @@ import pytest
 from gossip.errors import SpecError
 from gossip.live.node_folder import Addresses, find_home, first_swarm_file, keep_keys
 from gossip.live.node_start import ANYWHERE, NodeOptions, as_before, machine_of, shard_for, to_remember
-from gossip.live.security import KeyPair
-from gossip.live.tickets import mint
-from gossip.protocol.course.swarm_keys import KeptKeys
+from gossip.net.security import KeyPair
+from gossip.net.tickets import mint
 from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.node import Node, NodeSettings
+from gossip.protocol.run_state.swarm_keys import KeptKeys
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import Door, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import load

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import GossipError
-from gossip.live.client import Seen
 from gossip.live.status import _node, _swarm, look, names_in, report_past
+from gossip.net.client import Seen
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, load

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from gossip.loop.external_trainer import UserModel
 from gossip.loop.mirror import Vector
 from gossip.loop.node import Wishes
-from gossip.loop.outside import UserModel
 
 
 class Weights:

@@ -18,17 +18,17 @@ import pytest
 
 import gossip
 from gossip.errors import GossipError
-from gossip.live.tickets import parse_ticket
 from gossip.live.workers import LiveWorkers
-from gossip.loop import outside
+from gossip.loop import external_trainer
+from gossip.loop.external_trainer import Loop, first_difference
 from gossip.loop.member import LoopMember
 from gossip.loop.node import Wishes
-from gossip.loop.outside import Loop, first_difference
 from gossip.loop.saved_member import read_saved_member
+from gossip.mixing.mixer import Mixer
+from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface import events as ev
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
-from gossip.training.mixer import Mixer
 from tests.loop.numbers import Weights, model, wishes
 
 
@@ -156,7 +156,9 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
 
 def test_a_loop_reports_ever_sooner_as_the_end_comes_near(monkeypatch: pytest.MonkeyPatch) -> None:
     """So a run of fast steps ends within a few of them, not half a second late."""
-    monkeypatch.setattr(outside, "time", SimpleNamespace(monotonic=lambda: 0.0))  # no report is due by the clock
+    monkeypatch.setattr(
+        external_trainer, "time", SimpleNamespace(monotonic=lambda: 0.0)
+    )  # no report is due by the clock
     loop, reported = Loop(model(Weights()), seed=1), []
     loop.set_progress(0.0, 1 / 64)
     for _ in range(64):
@@ -237,7 +239,7 @@ def test_a_loop_that_has_ended_is_not_waited_for() -> None:
 def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
     clock, weights = [0.0], Weights(start=1.0)
-    monkeypatch.setattr(outside, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     loop = Loop(model(weights), seed=1)
     loop.may_step.set()
     loop.is_alone = False
@@ -467,7 +469,7 @@ def wait_until(is_so: Callable[[], bool], within_s: float = 15.0) -> None:
 def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is time for a piece after each step. The whole model was copied anew for each piece of its momentum."""
     clock = itertools.count()
-    monkeypatch.setattr(outside, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: next(clock)))
     loop = Loop(replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1)
     for _ in range(2 * 2 * 7):  # each piece of both is begun, and ended
         loop._copy_some()

@@ -21,7 +21,8 @@ from PIL import Image
 from trials import Parser, main
 from xlsx_file import xlsx
 
-from gossip import wire
+from gossip.apps.sweep.space import read_words
+from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment, fragment_span
 from gossip.codec.offer import Offer, Offered, decode_offer, encode_offer
@@ -34,26 +35,24 @@ from gossip.data.sources.plain_pickle import read_plain_pickle
 from gossip.data.zips import read_zip
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.errors import DataError, GossipError, NetworkError, PeerError, SpecError
-from gossip.files import create_secret, read_secret
 from gossip.history import RunHistory
+from gossip.identity.key_files import create_secret, read_secret
+from gossip.identity.owner import SwarmName
 from gossip.identity.phrase import SECRET_BYTES, phrase_of, read_phrase
 from gossip.kernels.blocks import BLOCK
-from gossip.live import security, tickets
 from gossip.live.find_swarm import find_swarm
 from gossip.loop.saved_member import SavedMember, read_saved_member
 from gossip.models.layers import resolve_layers
 from gossip.models.layout import layout_of
 from gossip.models.portable import pack
 from gossip.models.portable import read as read_model
+from gossip.net import security, tickets, wire
 from gossip.observe import parse_event
-from gossip.owner import SwarmName
 from gossip.protocol.interface import messages
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import NAME, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import from_canonical, from_table, load, units, without_owner
 from gossip.spec.addresses import is_advertisable, is_listenable
-from gossip.sweep.space import read_words
-from gossip.sweep.sweep_file import read_sweep
 from gossip.thanks.audits import read_audits
 from gossip.thanks.record import Record, Signer, read_record
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.protocol.course.commands import BANNED, TELL_AGAIN_MAX_S, checked_value
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Command, Header, PayloadKind, Phase, State, Status, Update
 from gossip.protocol.interface.wire_events import LinkDown, LinkUp, ShutOut
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.commands import BANNED, TELL_AGAIN_MAX_S, checked_value
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B, C = b"m" * 32, b"z" * 32, b"b" * 32, b"c" * 32

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from gossip.protocol.course.checkpoint_timing import CheckpointTiming
 from gossip.protocol.interface import events as ev
+from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 
 SAVED = ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=0.1)
 FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from gossip.protocol.course.clock import DEAD_BAND_S, RETURN, SwarmClock
-from gossip.protocol.course.contributions import EXTRAPOLATE_MAX_S, PLAUSIBLE, SLACK_S
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, SUSPICION_S, Membership
+from gossip.protocol.run_state.clock import DEAD_BAND_S, RETURN, SwarmClock
+from gossip.protocol.run_state.contributions import EXTRAPOLATE_MAX_S, PLAUSIBLE, SLACK_S
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 RATE = 100.0

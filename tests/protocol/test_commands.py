@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.protocol.course.commands import CHECKS_AT_ONCE, CHECKS_PER_S, REGISTER_OF, TELL_AGAIN_S, Checks, Commands
-from gossip.protocol.course.commands import checked_value as checked
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import Command, Status, Update
 from gossip.protocol.members.membership import Membership
+from gossip.protocol.run_state.commands import CHECKS_AT_ONCE, CHECKS_PER_S, REGISTER_OF, TELL_AGAIN_S, Checks, Commands
+from gossip.protocol.run_state.commands import checked_value as checked
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import (
     FragmentRequest,
@@ -39,6 +38,7 @@ from gossip.protocol.newcomers.joining import (
     WINDOW,
     Joiner,
 )
+from gossip.protocol.run_state.progress import Progress
 
 A, B, C, D = b"a" * 32, b"b" * 32, b"c" * 32, b"d" * 32
 FRAGMENTS = 10

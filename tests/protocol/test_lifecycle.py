@@ -11,9 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.protocol.connections.links import Links
-from gossip.protocol.course.checkpoint_timing import CheckpointTiming
-from gossip.protocol.course.commands import Commands
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import (
     Command,
@@ -28,6 +25,9 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.lifecycle import ALONE_S, Lifecycle
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed, Source
+from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
+from gossip.protocol.run_state.commands import Commands
+from gossip.protocol.run_state.progress import Progress
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B = b"m" * 32, b"a" * 32, b"b" * 32

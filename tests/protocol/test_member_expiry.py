@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.members.member import Member
 from gossip.protocol.members.member_table import GONE_KEPT, KEPT_S, forgettable
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Membership
+from gossip.protocol.run_state.progress import Progress
 
 ME = b"m" * 32
 

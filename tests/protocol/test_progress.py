@@ -8,9 +8,9 @@ import random
 
 import pytest
 
-from gossip.protocol.course.progress import LOOKS, Progress
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
+from gossip.protocol.run_state.progress import LOOKS, Progress
 
 A, B = b"a" * 32, b"b" * 32
 

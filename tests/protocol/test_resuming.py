@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import FAR_AHEAD, FIRST_WORD_S, Resuming, Source
+from gossip.protocol.run_state.progress import Progress
 
 A, B = b"a" * 32, b"b" * 32
 TOTAL = 1_000_000

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from gossip.protocol.course.scores import Scores
-from gossip.protocol.ending.last_look import WAIT_S, LastLook
+from gossip.protocol.ending.final_eval import WAIT_S, LastLook
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
 from gossip.protocol.members.membership import Membership
+from gossip.protocol.run_state.scores import Scores
 
 A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gossip.protocol.course.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, ShownWork
 from gossip.protocol.interface.events import Effect, Send, SendPayload, ShowWork, WorkReady
 from gossip.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal, WorkRequest
+from gossip.protocol.run_state.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, ShownWork
 
 A, B = b"a" * 32, b"b" * 32
 BODY = bytes(range(250)) * 300  # three pieces

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from gossip.protocol.course.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, KeptKeys
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Command, Phase, State, Status, SwarmKey, Update
 from gossip.protocol.interface.wire_events import HangUp, LinkUp
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, KeptKeys
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B, BAD, NEW, OWNER = (letter * 32 for letter in (b"m", b"a", b"b", b"x", b"n", b"o"))

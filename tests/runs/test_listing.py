@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from gossip.apps.queue.store import CUT_OFF
 from gossip.history import MOMENTS_MAX, RunHistory
-from gossip.queue.store import CUT_OFF
 from gossip.runs.listing import Listing, mark, shown_state
 
 FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from gossip.errors import SpecError
-from gossip.protocol.course.swarm_keys import EarlierKey, KeptKeys
 from gossip.protocol.interface.messages import Command, SwarmKey
+from gossip.protocol.run_state.swarm_keys import EarlierKey, KeptKeys
 from gossip.runs.swarmfile import Door, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 
 OWN, A, B, C = ((letter * 32).encode().hex() for letter in "oabc")

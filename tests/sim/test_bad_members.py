@@ -15,6 +15,8 @@ from gossip.data.store import Dataset
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.mixer import Mixer
 from gossip.observe import read_events
 from gossip.sim.bad_members import (
     ATTACKS,
@@ -24,8 +26,6 @@ from gossip.sim.bad_members import (
     bad_members,
     with_backdoor,
 )
-from gossip.training.frozen import Frozen
-from gossip.training.mixer import Mixer
 
 SPEC = """
 [data]

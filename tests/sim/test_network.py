@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.ledger import Ledger, message_bytes
+from gossip.net.ledger import Ledger, message_bytes
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp, WireEvent
 from gossip.sim.network import Network, NetworkModel, SimTransport
 from gossip.sim.world import World

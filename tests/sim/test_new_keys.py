@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 
-from gossip.protocol.course.commands import BANNED
-from gossip.protocol.course.swarm_keys import CLOCK_SKEW_S, PROOF_S
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.lifecycle import OLD_TICKET
+from gossip.protocol.run_state.commands import BANNED
+from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, PROOF_S
 from gossip.sim.swarm import FIRST_KEY, SWARM, SimNode, SimSwarm, SwarmSettings
 
 SEED = 23

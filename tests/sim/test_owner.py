@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from gossip.engine import Workers
-from gossip.owner import OwnerKey, SwarmName
-from gossip.protocol.course.commands import BANNED, STOPPED
+from gossip.identity.owner import OwnerKey, SwarmName
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Command, Phase
+from gossip.protocol.run_state.commands import BANNED, STOPPED
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SWARM, SimSwarm, SwarmSettings

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.protocol.course.progress import LOOKS
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase, Status
+from gossip.protocol.run_state.progress import LOOKS
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from gossip.cli import cli
 from gossip.errors import SpecError
-from gossip.ledger import Ledger
+from gossip.net.ledger import Ledger
 from gossip.protocol.interface.wire_events import FramesReceived, WireEvent
 from gossip.sim.conditions import Conditions
 from gossip.sim.network import Network, NetworkModel, Place, SimTransport

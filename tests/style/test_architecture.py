@@ -43,7 +43,7 @@ MAY_IMPORT = {
     "errors": (),
     "text": (),
     "shipped": (),
-    "places": (),  # it runs on hosts where gossip is not installed yet
+    "process": (),  # it runs on hosts where gossip is not installed yet
 }
 # Packages from outside, by room; whoever is not named here may import any runtime dependency.
 MAY_DEPEND_ON = {
@@ -55,7 +55,7 @@ MAY_DEPEND_ON = {
     "history": (),
     "ledger": (),
     "errors": (),
-    "places": (),
+    "process": (),
 }
 PERSON_FACING = {"click", "rich"}
 MAY_FACE_PERSONS = {"cli", "__main__", "commands", "ui", "deploy", "data"}  # data: a download's progress
@@ -195,7 +195,7 @@ def _is_set(node: ast.expr, sets: set[str]) -> bool:
 def test_nobody_sleeps() -> None:
     """A sleep is too long on one machine and too short on another: wait for an event.
 
-    Only a `wait_...` of the tests, or of places/, may look again and again, where the event is another
+    Only a `wait_...` of the tests, or of process/, may look again and again, where the event is another
     process's.
     """
     for path in [*FILES, *sorted((ROOT / "tests").rglob("*.py"))]:
@@ -203,7 +203,7 @@ def test_nobody_sleeps() -> None:
             continue
         tree = ast.parse(text)
         for function in [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]:
-            if {"tests", "places"}.intersection(path.relative_to(ROOT).parts) and function.name.startswith("wait_"):
+            if {"tests", "process"}.intersection(path.relative_to(ROOT).parts) and function.name.startswith("wait_"):
                 tree = _Without(function).visit(tree)
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
@@ -228,10 +228,10 @@ def test_a_module_says_what_it_knows(path: Path) -> None:
 
 @by_name([path for path in FILES if path.name not in ("limits.py", "doctor.py")])  # the doctor compares both
 def test_what_a_container_grants_is_what_counts(path: Path) -> None:
-    """gossip/limits.py knows it; the size of the machine says little of what we may take."""
+    """gossip/util/limits.py knows it; the size of the machine says little of what we may take."""
     text = path.read_text(encoding="utf-8")
     for question in ("cpu_count", "sched_getaffinity", "virtual_memory", "Pool()"):
-        assert question not in text, f"{path} asks the machine ({question}), not gossip.limits"
+        assert question not in text, f"{path} asks the machine ({question}), not gossip.util.limits"
 
 
 @pytest.mark.parametrize("code", ["import gossip", "import gossip.protocol.node", "import gossip.engine"])

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 
 from gossip.__main__ import main
+from gossip.mixing import replica
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
-from gossip.training import replica
 from gossip.training.trainer import Trainer
 
 

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 import zmq
 from zmq.utils import z85
 
-from gossip import wire
-from gossip.live.security import KeyPair, Welcome, make_hello, parse_reply, spec_hash
-from gossip.live.tickets import parse_ticket
+from gossip.net import wire
+from gossip.net.security import KeyPair, Welcome, make_hello, parse_reply, spec_hash
+from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, Header, PayloadKind
 
 FRAME, BODY, PARTS = os.urandom(CONTROL_BYTES_MAX), os.urandom(BODY_BYTES_MAX), [b"x"] * 10_000

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip.__main__ import main
 from gossip.codec.fragment import Fragment
-from gossip.training.mixer import Mixer
+from gossip.mixing.mixer import Mixer
 
 
 class Liar(Mixer):

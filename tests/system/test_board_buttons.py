@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from gossip.apps.board.buttons import may_tell, tell
+from gossip.apps.board.run_state import OpenRuns
+from gossip.apps.board.watch import Watch
 from gossip.errors import SpecError
 from gossip.live.find_swarm import swarm_of_run
 from gossip.runs import RunFolder
 from gossip.runs.listing import mark
-from gossip.web.buttons import may_tell, tell
-from gossip.web.run_state import OpenRuns
-from gossip.web.watch import Watch
 
 SPEC = """
 name = "buttons"

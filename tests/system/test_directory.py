@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from processes import ENDLESS, GossipProcess, wait_until
 
-from gossip.directory.client import trainings
+from gossip.apps.directory.client import trainings
 
 Start = Callable[..., GossipProcess]
 

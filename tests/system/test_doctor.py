@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from processes import GossipProcess
 
-from gossip.live.security import KeyPair
-from gossip.live.tickets import mint
+from gossip.net.security import KeyPair
+from gossip.net.tickets import mint
 
 Start = Callable[..., GossipProcess]
 WriteSpec = Callable[..., Path]

@@ -12,8 +12,8 @@ import pytest
 from processes import GossipProcess
 
 from gossip.errors import SpecError
-from gossip.live.security import KeyPair
-from gossip.live.tickets import mint, parse_ticket
+from gossip.net.security import KeyPair
+from gossip.net.tickets import mint, parse_ticket
 from gossip.spec import load
 
 Start = Callable[..., GossipProcess]

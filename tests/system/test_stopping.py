@@ -16,8 +16,8 @@ import pytest
 from processes import GossipProcess, is_running, patient, wait_until
 
 import gossip
-from gossip.live.security import KeyPair
-from gossip.live.tickets import mint
+from gossip.net.security import KeyPair
+from gossip.net.tickets import mint
 from gossip.observe import read_events
 
 Start = Callable[..., GossipProcess]

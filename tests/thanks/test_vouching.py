@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from gossip import wire
-from gossip.protocol.course.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
+from gossip.net import wire
 from gossip.protocol.interface.events import Effect, Send, Vouch
 from gossip.protocol.interface.messages import (
     CONTROL_BYTES_MAX,
@@ -13,6 +12,7 @@ from gossip.protocol.interface.messages import (
     Thanks,
     ThanksRequest,
 )
+from gossip.protocol.run_state.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
 
 A, B = b"a" * 32, b"b" * 32
 POSSIBLE = 1_000.0  # samples per second

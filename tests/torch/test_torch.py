@@ -20,8 +20,8 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 import gossip.torch as swarms  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
-from gossip.live.tickets import parse_ticket  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
+from gossip.net.tickets import parse_ticket  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
 

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST
-from gossip.text import normalised
+from gossip.util.text import normalised
 
 EPOCH = "1970-01-01"
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")

@@ -12,7 +12,7 @@ from gossip.data.sources.source import DIGITS_MAX, Item, Oddities
 from gossip.data.sources.text_table import Rows, read_rows
 from gossip.data.sources.trees import Tree, is_picture
 from gossip.errors import DataError
-from gossip.text import normalised
+from gossip.util.text import normalised
 
 # Headings of the column with the class, best first, in small letters without spaces and marks.
 LABEL_WORDS = (

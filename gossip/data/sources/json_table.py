@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip.data.sources.trees import is_picture
 from gossip.errors import DataError
-from gossip.text import parse_json
+from gossip.util.text import parse_json
 
 # Empty cells that a table may have; in a large one, for each cell with content. One long row, or new keys in each row,
 # would else turn a short file into a table that fills the memory.

@@ -28,7 +28,7 @@ from gossip.data.sources.trees import (
     open_tree,
 )
 from gossip.errors import DataError
-from gossip.text import parse_json
+from gossip.util.text import parse_json
 
 HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # beside the pictures, as its ImageFolder has it
 LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset has it

@@ -18,7 +18,7 @@ from gossip.data.sources.numbers import as_text, from_columns
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.errors import DataError, MissingExtraError
-from gossip.text import parse_json
+from gossip.util.text import parse_json
 
 
 def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:

@@ -40,8 +40,8 @@ from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.source import Source
 from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, cause
-from gossip.limits import available_cores
-from gossip.text import parse_json
+from gossip.util.limits import available_cores
+from gossip.util.text import parse_json
 
 # Small enough to begin with soon, and so many that dozens of nodes can divide them; no larger than comes in seconds.
 CHUNK_BYTES, CHUNKS = 4 << 20, 64

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.text_table import AROUND, SNIFFED_ROWS, are_names, separator_of
-from gossip.text import normalised
+from gossip.util.text import normalised
 
 BYTES_LEAST = 4 << 20
 HEAD_BYTES = 1 << 20  # of the file, from which its form is told

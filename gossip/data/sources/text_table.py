@@ -14,7 +14,7 @@ from gossip.data.sources.source import Oddities
 from gossip.data.sources.spreadsheets import BEGINNINGS, rows_of_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.errors import DataError
-from gossip.text import decode, normalised
+from gossip.util.text import decode, normalised
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
 SEPARATORS = "\t;|,"  # a comma last: with another separator, it may be part of a number

@@ -21,7 +21,7 @@ from gossip.data.sources.parts import part_of
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
-from gossip.text import normalised
+from gossip.util.text import normalised
 
 FILE_BYTES_MAX = 1 << 28  # of one file inside: the largest pictures of scanners and telescopes
 PIECE_BYTES = 1 << 20  # read at a time

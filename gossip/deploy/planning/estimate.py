@@ -21,9 +21,8 @@ from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.store import Dataset, load_dataset
 from gossip.deploy.planning.measured import BUSY, Measured
 from gossip.errors import SpecError
-from gossip.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S, message_bytes
-from gossip.limits import available_cores
 from gossip.models.model import Model
+from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S, message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.frequency import FIXED_SHARE, MOMENTUM_COST, Decision, Measurements, decide
@@ -36,6 +35,7 @@ from gossip.spec.units import duration
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
+from gossip.util.limits import available_cores
 
 MEASURE_S = 5.0
 ROUND_TRIP_S = 0.04  # between two homes on one continent

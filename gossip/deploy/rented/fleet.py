@@ -18,9 +18,9 @@ from pathlib import Path
 import msgspec
 
 from gossip.deploy.clouds import CLOUDS, RentedMachine
-from gossip.deploy.rented.ends import Ends, time_of_day
 from gossip.deploy.rented.first_boot import USER
 from gossip.deploy.rented.program import Accounts, machines_at, run
+from gossip.deploy.rented.shutdown_timer import Ends, time_of_day
 from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.deploy.ssh.hostfile import LISTEN_PORT, SLOTS_MAX, Host

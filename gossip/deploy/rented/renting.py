@@ -18,10 +18,10 @@ from rich.console import Console
 from rich.table import Table
 
 from gossip.deploy.clouds import CLOUDS, Cloud, words
-from gossip.deploy.rented.ends import time_of_day
 from gossip.deploy.rented.first_boot import boot_script
 from gossip.deploy.rented.fleet import AT_ONCE_MAX, LOOK_EVERY_S, Fleet, rental_of
 from gossip.deploy.rented.program import run
+from gossip.deploy.rented.shutdown_timer import time_of_day
 from gossip.deploy.ssh.calls import Calls, Outcome
 from gossip.deploy.ssh.connection import HostError
 from gossip.deploy.ssh.host_table import HostTable

@@ -21,11 +21,11 @@ import msgspec
 from gossip import spec
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError
-from gossip.locks import is_locked
+from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.observe import write_atomically
-from gossip.owner import OwnerKey, load_owner_key
 from gossip.runs import RunLock
 from gossip.spec import Experiment
+from gossip.util.locks import is_locked
 
 VERSION = 2
 NODES_MAX = 1_000

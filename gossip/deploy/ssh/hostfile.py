@@ -36,7 +36,7 @@ from gossip.deploy.ssh.rental import (
 )
 from gossip.errors import SpecError
 from gossip.spec.addresses import is_address
-from gossip.text import TEXT_BYTES_MAX, decode
+from gossip.util.text import TEXT_BYTES_MAX, decode
 
 SLOTS_MAX = 64
 HOSTS_MAX = 256

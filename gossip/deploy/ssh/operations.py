@@ -21,7 +21,7 @@ from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel, wheels_in
 from gossip.errors import GossipError, NetworkError
-from gossip.live.tickets import parse_ticket
+from gossip.net.tickets import parse_ticket
 from gossip.ui.console import counted
 
 READY_WITHIN_S = 300.0  # for a node to start: it compiles and loads its data first

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gossip.errors import GossipError, SpecError
-from gossip.shipped import PACKAGE, experiment_folder, recipe_folder
+from gossip.util.shipped import PACKAGE, experiment_folder, recipe_folder
 
 DISTRIBUTION = "gossip-sgd"
 TAGS = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"

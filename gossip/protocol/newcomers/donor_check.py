@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gossip.protocol.course.clock import MAJORITY
-from gossip.protocol.course.contributions import lower_median
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
+from gossip.protocol.run_state.clock import MAJORITY
+from gossip.protocol.run_state.contributions import lower_median
 
 # A loss is clearly worse than another if it is above WORSE_FACTOR times that one plus WORSE_LOSS, which matters where
 # losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one had a loss of 4.28 and

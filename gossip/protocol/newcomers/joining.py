@@ -21,11 +21,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
-from gossip.protocol.course.progress import Progress
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
 from gossip.protocol.newcomers.donor_check import doubtful, liars
+from gossip.protocol.run_state.progress import Progress
 
 DONORS = 2  # asked at the same time
 WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossip.protocol.course.progress import Progress
+from gossip.protocol.run_state.progress import Progress
 
 FIRST_WORD_S = 2.0  # longest wait for a message from a member that trains
 FAR_AHEAD = 0.02  # of the run

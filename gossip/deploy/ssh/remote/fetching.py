@@ -12,7 +12,7 @@ from typing import IO
 from gossip.deploy.ssh.remote.files import hash_of, size_of
 from gossip.deploy.ssh.remote.folders import CHECKPOINT, Home
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.places.refusal import Refusal
+from gossip.process.refusal import Refusal
 
 # Files of a run folder that are sent. Its keys, swarm.json, and node.log, which holds tickets, never leave the host.
 KEPT = (

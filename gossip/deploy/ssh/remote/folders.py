@@ -13,8 +13,8 @@ from typing import IO
 from gossip.deploy.ssh.remote.files import modified_at, read_json, size_of
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
 from gossip.history import NodeHistory, RunHistory
-from gossip.places.processes import error_in, last_lines, pid_in, wait_until
-from gossip.places.refusal import Refusal
+from gossip.process.processes import error_in, last_lines, pid_in, wait_until
+from gossip.process.refusal import Refusal
 
 JOIN_LINE = "gossip node --join "
 TAIL_BYTES = 65_536  # read from the end of a node's events, from two files if need be; contains the last status

@@ -24,9 +24,9 @@ from functools import partial
 from pathlib import Path
 
 from gossip.deploy.ssh.remote.files import read_json, write
-from gossip.places.logout import words_to_outlive_the_login
-from gossip.places.processes import end_processes, pid_in, record_of, start_in_background, wait_until
-from gossip.places.refusal import Refusal
+from gossip.process.logout import words_to_outlive_the_login
+from gossip.process.processes import end_processes, pid_in, record_of, start_in_background, wait_until
+from gossip.process.refusal import Refusal
 
 FORWARDER_FILE = "forwarder.json"  # where it listens, and its process
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"

@@ -15,7 +15,7 @@ from gossip.deploy.ssh.remote.files import file_hash, first_existing, read_json,
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.receiving import receive
 from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, say
-from gossip.places.refusal import Refusal
+from gossip.process.refusal import Refusal
 
 # Disk space of an environment, by whether it uses the dependencies of the host's Python.
 ROOM_BYTES = {False: 450_000_000, True: 30_000_000}

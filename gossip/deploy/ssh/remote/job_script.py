@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from gossip.places.processes import THREAD_LIMITS
+from gossip.process.processes import THREAD_LIMITS
 
 LEAVE_S = 120  # a node is told to leave so long before its job's time is over
 LEAVE_SHARE = 0.25  # and a short job this share of its time before

@@ -19,9 +19,9 @@ from gossip.deploy.ssh.remote.installing import probe
 from gossip.deploy.ssh.remote.job_script import job_script
 from gossip.deploy.ssh.remote.nodes import purge
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.places.batch_systems import SYSTEMS, BatchJob, ask, command_of, jobs_of, tell
-from gossip.places.processes import last_lines, wait_until
-from gossip.places.refusal import Refusal
+from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, command_of, jobs_of, tell
+from gossip.process.processes import last_lines, wait_until
+from gossip.process.refusal import Refusal
 
 # Until the queue is asked again whether jobs have ended: doubles each time, up to the maximum. All users share it.
 LOOK_FIRST_S, LOOK_MAX_S = 0.25, 4.0

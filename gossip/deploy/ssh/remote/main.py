@@ -18,7 +18,7 @@ from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, mea
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
 from gossip.deploy.ssh.remote.receiving import restore
 from gossip.deploy.ssh.remote.replies import say
-from gossip.places.refusal import Refusal
+from gossip.process.refusal import Refusal
 
 ACTIONS = {
     "probe": probe,

@@ -27,8 +27,8 @@ from gossip.deploy.ssh.remote.files import write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import run
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.places.processes import wait_until
-from gossip.places.refusal import Refusal
+from gossip.process.processes import wait_until
+from gossip.process.refusal import Refusal
 
 PORTS_BEYOND = 8  # tried above the nodes' own ports, where nodes use all of those
 LISTEN_MAX_S = 3600.0  # then a listener ends, whatever the other end does
@@ -42,7 +42,7 @@ ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a visitor may wish for
 FLOW_BYTES = 1 << 16  # sent at once
 
 # Asks the installed gossip which addresses a node here would tell the others.
-OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
+OWN_ADDRESSES = "from gossip.net.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
 
 
 def measure_steps(home: Home, request: dict) -> dict:

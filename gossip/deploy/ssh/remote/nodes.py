@@ -12,8 +12,8 @@ from pathlib import Path
 from gossip.deploy.ssh.remote.files import size_of, write
 from gossip.deploy.ssh.remote.folders import JOIN_LINE, Home, NodeFolder
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.places.logout import words_to_outlive_the_login
-from gossip.places.processes import end_processes, record_of, start_in_background, wait_until, with_threads
+from gossip.process.logout import words_to_outlive_the_login
+from gossip.process.processes import end_processes, record_of, start_in_background, wait_until, with_threads
 
 
 def start(home: Home, request: dict) -> dict:

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from gossip.deploy.ssh.remote.folders import Home
-from gossip.places.refusal import Refusal
+from gossip.process.refusal import Refusal
 
 
 def receive(folder: Path, files: list) -> None:

@@ -1,0 +1,1 @@
+"""Applications on top of the core: board, queue, sweeps, directory and volunteering. Only commands import them."""

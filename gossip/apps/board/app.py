@@ -1,0 +1,244 @@
+"""The board's web application: routes from the page's requests to what run folders and the queue say."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.middleware import Middleware
+from starlette.middleware.gzip import GZipMiddleware
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, Response, StreamingResponse
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
+
+from gossip.apps.board import buttons, models
+from gossip.apps.board.access import OnlyWithKey
+from gossip.apps.board.mistakes import Examiner
+from gossip.apps.board.run_state import UNDER_WAY, OpenRuns, log_texts, with_state
+from gossip.apps.queue.scheduler import ensure
+from gossip.apps.queue.store import Store, queue_file
+from gossip.apps.volunteer.notice import read_notice
+from gossip.apps.volunteer.settings import state_folder
+from gossip.errors import GossipError, SpecError
+from gossip.observe import strict_json
+from gossip.runs.listing import Listing, mark, marks, shown_state
+
+PAGE = Path(__file__).parent / "page"
+LIVE_EVERY_S = 1.0
+COMPARED_MAX = 20
+PICTURE_BYTES_MAX = 400 << 20  # 90 megapixels without compression
+TEXT_MAX, TAGS_MAX = 4_000, 20  # of a note; of a run
+
+
+class Board:
+    """What the page's requests ask for."""
+
+    def __init__(self, folder: Path) -> None:
+        self._listing, self._open, self._examiner = Listing(folder), OpenRuns(), Examiner()
+        self.routes = [
+            Route("/", self._page),
+            Route("/api/runs", self._answer(self._runs)),
+            Route("/api/run", self._answer(self._run)),
+            Route("/api/compare", self._answer(self._compare)),
+            Route("/api/live", self._live),
+            Route("/api/log", self._answer(self._log)),
+            Route("/api/model", self._answer(self._model)),
+            Route("/api/picture", self._picture, methods=["POST"]),
+            Route("/api/mistakes", self._answer(self._mistakes)),
+            Route("/api/mark", self._answer(self._mark), methods=["POST"]),
+            Route("/api/tell", self._answer(self._tell), methods=["POST"]),
+            Route("/api/queue", self._answer(self._queue)),
+            Route("/api/job", self._answer(self._job), methods=["POST"]),
+            Route("/draw.html", self._saved),
+            Mount("/page", StaticFiles(directory=PAGE)),
+        ]
+
+    def _page(self, request: Request) -> Response:
+        return HTMLResponse((PAGE / "index.html").read_text(encoding="utf-8"))
+
+    def _runs(self, asked: dict[str, Any]) -> Any:
+        rows = [row | {"state": shown_state(row)} for row in self._listing.rows()]
+        return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_notice(state_folder())}
+
+    def _run(self, asked: dict[str, Any]) -> Any:
+        """The whole state of a run; with since=T only the news."""
+        run, name = self._folder(asked), asked["id"]
+        since = float(asked.get("since") or 0.0)
+        if since:
+            return self._look(run, name, since)
+        spec = run / "spec.toml"
+        self._listing.rows()  # finds out whether a job trains it
+        return {
+            **self._look(run, name),
+            "id": name,
+            "marks": marks(run),
+            "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
+            "may_tell": buttons.may_tell(run),
+            "has_model": (run / "model.safetensors").is_file(),
+            "is_of_table": self._listing.row(name)["is_of_table"],
+        }
+
+    def _look(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
+        row = self._listing.row(name)
+        return with_state(self._open.look(run, since), shown_state(row), row["progress"])
+
+    def _compare(self, asked: dict[str, Any]) -> Any:
+        """Curves of several runs: ids with | between them. A link may name some that are gone; they have none."""
+        found = {}
+        for name in [name for name in str(asked.get("ids", "")).split("|") if name][:COMPARED_MAX]:
+            run = self._listing.path(name)
+            found[name] = self._open.look(run)["curves"] if run else []
+        return found
+
+    def _log(self, asked: dict[str, Any]) -> Any:
+        job = self._listing.job_of(asked["id"]) if self._folder(asked) else ""
+        return (log_texts(self._listing.folder / job) if job else {}) | log_texts(self._folder(asked))
+
+    def _model(self, asked: dict[str, Any]) -> Any:
+        return models.for_browser(self._folder(asked))
+
+    def _mistakes(self, asked: dict[str, Any]) -> Any:
+        run = self._folder(asked)
+        return self._examiner.look(run, is_under_way=shown_state(self._listing.row(asked["id"])) in UNDER_WAY)
+
+    def _mark(self, asked: dict[str, Any]) -> Any:
+        run = self._folder(asked)
+        changes: dict[str, Any] = {}
+        if "tags" in asked:
+            changes["tags"] = [str(tag)[:40] for tag in asked["tags"]][:TAGS_MAX]
+        if "note" in asked:
+            changes["note"] = str(asked["note"])[:TEXT_MAX]
+        if asked.get("if_sick") in ("tell", "halve", "stop"):
+            changes["if_sick"] = asked["if_sick"]
+        mark(run, **changes)
+        return marks(run)
+
+    def _tell(self, asked: dict[str, Any]) -> Any:
+        return buttons.tell(self._folder(asked), str(asked.get("command")), str(asked.get("value") or ""))
+
+    def _queue(self, asked: dict[str, Any]) -> Any:
+        if not queue_file().exists():
+            return {"jobs": []}
+        self._listing.rows()  # finds out which jobs train runs
+        with Store() as store:
+            return {"jobs": [job.shown() | {"view": self._view(job.run)} for job in store.jobs()]}
+
+    def _view(self, run: str) -> str:
+        """The id of a job's run, where it is one of this folder's."""
+        folder = self._listing.folder.absolute()
+        if not run or not Path(run).is_relative_to(folder):
+            return ""
+        return self._listing.shown_as(Path(run).relative_to(folder).as_posix())
+
+    def _job(self, asked: dict[str, Any]) -> Any:
+        with Store() as store:
+            if asked.get("do") == "cancel":
+                store.cancel(int(asked["id"]))
+            elif asked.get("do") == "again":
+                store.again(int(asked["id"]))
+            elif asked.get("do") == "priority":
+                store.set_priority(int(asked["id"]), int(asked["value"]))
+            else:
+                raise SpecError("expected cancel, again or priority")
+        ensure()  # the scheduler ends with the last job
+        return self._queue({})
+
+    async def _live(self, request: Request) -> Response:
+        """Server-sent events: the news of a run, about once a second."""
+        try:
+            run, name = self._folder(dict(request.query_params)), request.query_params["id"]
+            # A browser that has lost the connection asks again with the same address, and the id of its last event.
+            since = float(request.headers.get("last-event-id") or request.query_params.get("since") or 0.0)
+        except (GossipError, ValueError) as error:
+            return PlainTextResponse(str(error), 400)
+
+        async def news() -> AsyncIterator[str]:
+            last, told = since, ""
+            while not await request.is_disconnected():
+                state = await run_in_threadpool(self._look, run, name, last)
+                if state["last"] > last or (told and state["state"] != told):  # some end without a word
+                    last = max(last, state["last"])
+                    told = state["state"]
+                    yield f"id: {last}\ndata: {strict_json(state)}\n\n"
+                else:
+                    told = told or state["state"]
+                    yield ": nothing new\n\n"
+                await asyncio.sleep(LIVE_EVERY_S)
+
+        return StreamingResponse(news(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+
+    async def _picture(self, request: Request) -> Response:
+        """What models read of the picture file in the request's body: {id: {"pixels"} or {"error"}}."""
+        names, content = request.query_params.getlist("id")[:COMPARED_MAX], bytearray()
+        async for part in request.stream():
+            content += part
+            if len(content) > PICTURE_BYTES_MAX:
+                return _Json({"error": f"more than {PICTURE_BYTES_MAX >> 20} MB; expected a smaller picture"}, 413)
+        picture = bytes(content)
+        return _Json({name: await run_in_threadpool(self._seen, name, picture) for name in names})
+
+    def _seen(self, name: str, picture: bytes) -> dict[str, str]:
+        try:
+            return models.seen(self._folder({"id": name}), picture)
+        except GossipError as error:
+            return {"error": str(error)}
+
+    async def _saved(self, request: Request) -> Response:
+        """The drawing page with these models in it, as one file."""
+        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        try:
+            found = [await run_in_threadpool(models.for_browser, self._folder({"id": name})) for name in names]
+        except GossipError as error:
+            return PlainTextResponse(str(error), 400)
+        headers = {"Content-Disposition": 'attachment; filename="draw.html"'}
+        return HTMLResponse(models.saved_page(PAGE, found), headers=headers)
+
+    def _folder(self, asked: dict[str, Any]) -> Path:
+        """The run that was asked for. Raises SpecError."""
+        run = self._listing.path(str(asked.get("id") or ""))
+        if run is None:
+            raise SpecError(f"{str(asked.get('id'))[:100]}: no run there")
+        return run
+
+    @staticmethod
+    def _answer(found: Callable[[dict[str, Any]], Any]) -> Callable[[Request], Any]:
+        """A route that answers with what a method returns, and with one sentence where that fails."""
+
+        async def answer(request: Request) -> Response:
+            asked = dict(request.query_params)
+            try:
+                if request.method == "POST":
+                    asked |= json.loads(await request.body())
+                return _Json(await run_in_threadpool(found, asked))
+            except (GossipError, OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+                return _Json({"error": str(error) or type(error).__name__}, 400)
+
+        return answer
+
+
+class _Json(JSONResponse):
+    """Numbers that are not finite become null, as browsers want it."""
+
+    def render(self, content: Any) -> bytes:
+        return strict_json(content).encode()
+
+
+def application(folder: Path, key: str) -> ASGIApp:
+    """The whole board. folder: of runs."""
+    board = Board(folder)
+    # Compressing a stream of events would hold them back.
+    return Starlette(
+        routes=board.routes,
+        middleware=[
+            Middleware(partial(OnlyWithKey, key=key)),
+            Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4),
+        ],
+    )

@@ -1,0 +1,208 @@
+"""Shows on a run's page what its newest model gets wrong on the held-out samples.
+
+A process of its own does the work, `python -m gossip.apps.board.mistakes RUN`: its memory is free again afterwards.
+Only one runs at a time, on one core and with a low priority, so that a training beside it hardly notices.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gossip.errors import GossipError, SpecError, cause
+from gossip.observe import strict_json
+from gossip.process.child_guard import ChildGuard
+from gossip.runs import RunFolder
+
+SHOWN = 24  # mistakes
+CLASSES_MAX = 15  # up to which the page has room for the whole confusion matrix
+PAIRS_SHOWN = 20  # of classes that are confused, where there are more
+SIDE_MAX = 96  # pixels of a picture on the page
+KEPT = 50  # runs whose answer is kept in memory
+REST = 20  # times as long as the work took, until a newer checkpoint is examined: 5 % of a core at most
+NOT_HERE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
+NOT_YET = "What it gets wrong is shown here after the first checkpoint."
+
+Mark = tuple[str, int]  # a model's file, and when it was written
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    mark: Mark
+    told: dict[str, Any]
+    good_until: float  # seconds, monotonic
+
+
+class Examiner:
+    """Examines models when their pages ask for it, and keeps the answers. Safe to use from several threads."""
+
+    def __init__(self, ask: Callable[[Path], dict[str, Any]] | None = None) -> None:
+        """ask: examines a run and returns what to tell of it; by default a process does."""
+        self._ask = ask or _ask
+        self._lock = threading.Lock()
+        self._answers: dict[Path, _Answer] = {}
+        self._waiting: dict[Path, Mark] = {}  # the first one is being examined
+
+    def look(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
+        """What is known now: {"is_working"}, and "said" (a sentence) or what `examined` returns.
+
+        Begins to examine a model that is newer than the last answer.
+        """
+        newest = newest_model(run)
+        if newest is None:
+            return {"is_working": False, "said": NOT_YET if is_under_way and _is_ours(run) else ""}
+        mark = str(newest), newest.stat().st_mtime_ns
+        with self._lock:
+            known = self._answers.get(run)
+            if known is None or (known.mark != mark and time.monotonic() > known.good_until):
+                is_idle = not self._waiting
+                self._waiting.setdefault(run, mark)  # a page asks every second until there is an answer
+                if is_idle:  # else the thread that works takes it next
+                    threading.Thread(target=self._work, name="examiner", daemon=True).start()
+            return (known.told if known else {}) | {"is_working": run in self._waiting}
+
+    def _work(self) -> None:
+        """Examine what waits, one run after the other. There is never a second thread that does."""
+        while True:
+            with self._lock:
+                run, mark = next(iter(self._waiting.items()))
+            began = time.monotonic()
+            told = self._ask(run)
+            ended = time.monotonic()
+            with self._lock:
+                self._answers.pop(run, None)
+                self._answers[run] = _Answer(mark, told, ended + REST * (ended - began))
+                if len(self._answers) > KEPT:
+                    del self._answers[next(iter(self._answers))]
+                del self._waiting[run]
+                if not self._waiting:
+                    return
+
+
+def newest_model(run: Path) -> Path | None:
+    """The run's model file, or the last checkpoint of one of its nodes: whichever is newer. None for neither."""
+    folders = [run, *run.glob("nodes/*")]
+    found = [run / "model.safetensors", *(path for each in folders for path in RunFolder(each).checkpoints.paths()[:1])]
+    times = {path: path.stat().st_mtime_ns for path in found if path.is_file()}
+    return max(times, key=times.__getitem__, default=None)
+
+
+def _is_ours(run: Path) -> bool:
+    """Whether gossip's own trainer trains it, which writes checkpoints that can be examined."""
+    try:
+        return bool(RunFolder(run).experiment().layers)
+    except GossipError:
+        return False
+
+
+def _ask(run: Path) -> dict[str, Any]:
+    """The answer of a process that examines the run."""
+    words = [sys.executable, "-m", "gossip.apps.board.mistakes", str(run.absolute())]
+    try:
+        with ChildGuard() as guard:
+            printed, _ = guard.start(words, keeps_output=True).communicate()
+    except OSError as error:  # no memory for another process, say
+        return {"said": f"What it gets wrong cannot be shown: no process can be started ({cause(error)})."}
+    try:
+        found: dict[str, Any] = msgspec.json.decode(printed.splitlines()[-1], type=dict[str, Any])
+        return found
+    except (IndexError, msgspec.DecodeError):
+        why = printed.decode(errors="replace").strip().splitlines() or ["its process was ended"]
+        return {"said": f"What it gets wrong cannot be shown: {why[-1][:300]}"}
+
+
+# -- In a process of its own -----------------------------------------------------------------------------------------
+
+
+def examined(run: Path) -> dict[str, Any]:
+    """What the run's newest model gets wrong, for the page. Raises GossipError.
+
+    confusion: [true class][predicted class], or None where pairs has [true class, predicted class, how often, samples
+    of the true class] instead. of_all: where each member has data of its own, the counts over everybody's samples at
+    the end of the run. pixels: of each mistake, base64 of uint8[shape]; "" for the rows of a table.
+    """
+    from gossip.data.images import resize_pixels
+    from gossip.data.store import find_here, load_dataset
+    from gossip.runs.mistakes import examine
+    from gossip.runs.trained_model import open_checkpoint, open_model
+
+    newest = newest_model(run)
+    if newest is None:
+        raise SpecError(NOT_YET)
+    trained = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
+    recipe = trained.recipe
+    assert recipe is not None  # an experiment has one
+    if any(find_here(recipe, file, trained.data_dir) is None for file in recipe.files):  # a page downloads nothing
+        return {"said": NOT_HERE}
+    dataset = load_dataset(recipe, trained.data_dir, parts=("test",), only_here=True)
+    if not len(dataset.test_labels):
+        return {"said": NOT_HERE}
+    found = examine(trained, dataset, dataset.test_labels, SHOWN)
+    height, width, channels = trained.shape
+    scale = min(1, SIDE_MAX / max(height, width))
+    shape = max(1, round(height * scale)), max(1, round(width * scale)), channels
+    pixels = [
+        ""
+        if trained.is_of_table
+        else base64.b64encode(resize_pixels(dataset.test_images[each.sample], shape, "pad").tobytes()).decode()
+        for each in found.mistakes
+    ]
+    is_small = len(trained.classes) <= CLASSES_MAX
+    return {
+        "step": None if newest.parent == run else int(newest.stem.rpartition("-")[2]),
+        "accuracy": found.accuracy,
+        "samples": len(dataset.test_labels),
+        "of_all": _over_everybodys(RunFolder(run)),
+        "classes": trained.classes if is_small else [],
+        "confusion": found.confusion.tolist() if is_small else None,
+        "pairs": [] if is_small else most_confused(found.confusion, trained.classes),
+        "shape": shape,
+        "is_of_table": trained.is_of_table,
+        "mistakes": [
+            each.told(trained.classes) | {"name": each.title, "pixels": picture}
+            for each, picture in zip(found.mistakes, pixels, strict=True)
+        ],
+    }
+
+
+def _over_everybodys(run: RunFolder) -> list[tuple[str, int, int]]:
+    """(class, right, samples), the worst class first; [] where all members test the model on the same samples."""
+    result = run.notes().get("result")
+    found = result.get("by_class") if isinstance(result, dict) else None
+    counts = [(name, each["right"], each["samples"]) for name, each in (found or {}).items()]
+    return sorted(counts, key=lambda row: row[1] / row[2])
+
+
+def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[str, str, int, int]]:
+    """(true class, predicted class, how often, samples of the true class), the most frequent first."""
+    wrong = confusion.copy()
+    np.fill_diagonal(wrong, 0)
+    order = np.argsort(-wrong, axis=None, kind="stable")[:PAIRS_SHOWN]
+    pairs = [divmod(place, len(classes)) for place in order.tolist()]
+    return [
+        (classes[label], classes[answer], int(wrong[label, answer]), int(confusion[label].sum()))
+        for label, answer in pairs
+        if wrong[label, answer]
+    ]
+
+
+def _main(run: Path) -> None:
+    os.nice(10)  # with 19 it would take minutes beside a training on all cores
+    try:
+        print(strict_json(examined(run)))
+    except GossipError as error:
+        print(strict_json({"said": f"What it gets wrong cannot be shown: {error}"}))
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]))

@@ -1,0 +1,152 @@
+"""What the page shows of one run, as plain data: its nodes, its curves, what happened, and what is new since a look."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import os
+import threading
+from collections.abc import Iterator
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from gossip.history import ENDS, Event, NodeHistory, RunHistory
+from gossip.runs.forecast import forecast
+from gossip.runs.listing import has_like_shards
+from gossip.util.limits import available_cores, available_memory
+
+POINTS_MAX = 300  # of a curve: a screen has not many more pixels
+ALL_POINTS_MAX = 6_000  # of the curves of one figure: fifty nodes would take a browser seconds
+AXES = ("t", "step", "samples", "bytes_sent")
+NO_CURVE = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
+OF_STATUS = ("loss", "samples_per_s")
+OF_NODES = (
+    "step", "loss", "samples", "bytes_sent", "bytes_received", "accuracy", "exchanges", "exchanges_failed",
+    "samples_per_s", "distance",
+)  # fmt: skip
+LOGS = ("output.log", "node.log", "stderr.log")  # of a job, of a node in the background, of a launcher's node
+LOG_BYTES = 64 << 10
+UNDER_WAY = ("running", "paused", "preparing")  # states of runs
+GONE_SILENT: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": []}
+OPEN_MAX = 50  # runs whose events are kept in memory
+
+
+class OpenRuns:
+    """The logs of runs that are looked at. Safe to use from several threads."""
+
+    def __init__(self) -> None:
+        self._logs: dict[Path, RunHistory] = {}
+        self._lock = threading.Lock()
+
+    def look(self, run: Path, since: float = 0.0) -> dict[str, Any]:
+        """The state of a run. since: only points and events later than this time."""
+        with self._lock:
+            log = self._logs.pop(run) if run in self._logs else RunHistory(run / "events.jsonl")
+            self._logs[run] = log
+            if len(self._logs) > OPEN_MAX:
+                del self._logs[next(iter(self._logs))]  # the one whose last look is the longest ago
+            with contextlib.suppress(FileNotFoundError):  # of a run that is only being prepared
+                log.update()
+            return _state(log, since, has_like_shards(run))
+
+
+def _state(log: RunHistory, since: float, is_alike: bool) -> dict[str, Any]:
+    names = {node.key: node.name for node in log.nodes.values()}
+    nodes = sorted(log.nodes.values(), key=lambda node: (len(node.name), node.name))
+    most = max(30, min(POINTS_MAX, ALL_POINTS_MAX // max(1, len(nodes))))
+    return {
+        "first": log.first,
+        "last": log.last,
+        "figures": log.figures,
+        "forecast": forecast(log, is_alike),
+        "machine": _machine(),
+        "nodes": [_node(node, names) for node in nodes],
+        "curves": [curve for node in nodes for curve in curves_of(node, since, most)],
+        "moments": [event for event in log.moments if event.get("t", 0.0) > since],
+    }
+
+
+def with_state(look: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
+    """What `OpenRuns.look` tells, in the light of what the run does now, or how it ended.
+
+    A log alone does not tell that: a job may have printed nothing, and a killed node has no last word.
+    """
+    if state in UNDER_WAY:
+        return look | {"state": state}
+    nodes = [node if node["state"] in ENDS else node | GONE_SILENT | {"state": state} for node in look["nodes"]]
+    return look | {
+        "state": state,
+        "forecast": None,
+        "nodes": nodes,
+        "figures": look["figures"] | {"samples_per_s": 0.0, "progress": progress},
+    }
+
+
+def _machine() -> dict[str, float]:
+    """How busy this machine is; nodes may be on others."""
+    return {"load": round(os.getloadavg()[0], 1), "cores": available_cores(), "free": available_memory()}
+
+
+def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
+    result = node.result or {}
+    return {
+        "name": node.name,
+        "state": node.state,
+        **{name: node.figures.get(name) for name in OF_NODES},
+        "sent_per_s": node.per_s("bytes_sent"),
+        "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
+        "sent_to": {names.get(peer, peer): sent for peer, sent in _sent(result).items()},
+        "by_kind": result.get("bytes_by_kind") or {},
+        **(dict(_numbers(node.figures)) if node.figures.get("event") == "metrics" else {}),
+    }
+
+
+def _sent(result: Event) -> dict[str, int]:
+    """Bytes by peer, of a node that has ended."""
+    found = result.get("bytes_sent_by_peer") or {}
+    return {peer: sum(sent.values()) if isinstance(sent, dict) else sent for peer, sent in found.items()}
+
+
+def _numbers(event: Event) -> Iterator[tuple[str, float]]:
+    for name, value in event.items():
+        if name not in NO_CURVE and isinstance(value, int | float) and not isinstance(value, bool):
+            yield name, value
+
+
+def curves_of(node: NodeHistory, since: float, most: int) -> Iterator[dict[str, Any]]:
+    """One for each figure: {"node", "figure", "t": [...], "step": [...], ..., "y": [...]}."""
+    figures: dict[str, list[tuple[Event, float]]] = {}
+    for event in _later(node.points, since):
+        for name, value in _numbers(event):
+            figures.setdefault(name, []).append((event, value))
+    for event in _later(node.statuses, since):
+        if event.get("step"):
+            for name in OF_STATUS:
+                if event.get(name) is not None:
+                    figures.setdefault(name, []).append((event, event[name]))
+    for name, points in figures.items():
+        points.sort(key=lambda point: point[0]["t"])
+        some = points[:: -(-len(points) // most)]
+        if some[-1] is not points[-1]:
+            some.append(points[-1])
+        axes = {axis: [event.get(axis, 0) for event, _ in some] for axis in AXES}
+        yield {"node": node.name, "figure": name, **axes, "y": [value for _, value in some]}
+
+
+def _later(events: list[Event], since: float) -> list[Event]:
+    """Those after a time, found quickly: a page asks every second, and a node has told thousands."""
+    return events[bisect.bisect_right(events, since, key=itemgetter("t")) :]
+
+
+def log_texts(run: Path) -> dict[str, str]:
+    """The ends of what processes have printed, by file."""
+    found = {}
+    for folder in (run, *sorted((run / "nodes").glob("*"))[:64]):
+        for name in LOGS:
+            path = folder / name
+            if path.is_file() and (size := path.stat().st_size):
+                with path.open("rb") as file:
+                    file.seek(max(0, size - LOG_BYTES))
+                    found[path.relative_to(run).as_posix()] = file.read().decode(errors="replace")
+    return found

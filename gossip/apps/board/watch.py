@@ -1,0 +1,160 @@
+"""Watches over the runs of a folder beside the board: tells people what happens, and acts where a run is sick.
+
+Messages go through Apprise, to mail, chats or phones: one URL each (https://github.com/caronc/apprise has them all).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.board import buttons
+from gossip.errors import GossipError, MissingExtraError, SpecError
+from gossip.history import Event, RunHistory
+from gossip.runs import RunFolder
+from gossip.runs.listing import Listing, marks
+
+LOOK_EVERY_S = 5.0
+GONE_S = 300.0  # a node that has been silent for so long is told of
+HALVES_MAX = 3  # times that a sick run's learning rate is halved
+
+Tell = Callable[[str, str], None]  # takes a title and a text; raises whatever a service's client does
+
+
+def by_apprise(urls: Sequence[str]) -> Tell:
+    """Raises MissingExtraError, and SpecError for a URL that Apprise does not know."""
+    try:
+        import apprise
+    except ModuleNotFoundError as error:
+        raise MissingExtraError("messages need Apprise: pip install 'gossip-sgd[board]'") from error
+    senders = []
+    for url in urls:
+        kind, sender = url.partition("://")[0], apprise.Apprise()
+        if not sender.add(url):
+            raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected one such as mailto://...")
+        senders.append((kind, sender))
+
+    def tell(title: str, text: str) -> None:
+        failed = [f"{kind}://..." for kind, sender in senders if not sender.notify(title=title, body=text)]
+        if failed:
+            raise GossipError(f"{', '.join(failed)} did not accept the message; check the address, and the network")
+
+    return tell
+
+
+class Watch:
+    """Runs on a thread of its own until `stop`."""
+
+    def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
+        """if_sick: "tell", "halve" or "stop", for runs whose owner's key is here; the page may say otherwise."""
+        self._listing, self._tell, self._if_sick = Listing(folder), tell, if_sick
+        self._logs: dict[str, tuple[RunHistory, float]] = {}  # by run: its log, and the time up to which it was told of
+        self._gone: set[tuple[str, str]] = set()
+        self._halved: dict[str, int] = {}
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._is_over.set()
+
+    def _run(self) -> None:
+        while not self._is_over.wait(LOOK_EVERY_S):
+            try:
+                self.look(time.time())
+            except Exception as error:  # one run with strange files must not leave all others unwatched
+                print(f"the watch could not look at all runs: {error}", flush=True)
+
+    def look(self, now: float) -> None:
+        """Look at every run that is under way, or was at the last look."""
+        for row in self._listing.rows():
+            name = row["id"]
+            if row["state"] != "running" and name not in self._logs:
+                continue
+            is_new = name not in self._logs
+            log, told = self._logs.get(name) or (RunHistory(self._listing.folder / name / "events.jsonl"), now)
+            try:
+                log.update()
+            except OSError:
+                continue
+            if is_new:
+                self._catch_up(name, log)
+            for event in log.moments:
+                if event["t"] > told:
+                    self._on(name, event)
+            self._look_for_silent(name, log, now)
+            if row["state"] == "running":
+                self._logs[name] = log, max(told, log.last)
+            else:
+                self._logs.pop(name, None)
+                self._say(f"{name}: {row['state']}", _result(row))
+
+    def _catch_up(self, name: str, log: RunHistory) -> None:
+        """A run may have been sick before the first look at it. Not if its owner has said something since."""
+        said = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
+        if said and said[-1]["event"] == "finding":
+            self._on(name, said[-1])
+
+    def _on(self, name: str, event: Event) -> None:
+        if event["event"] == "finding":
+            done = self._act(name) if event.get("is_certain") else ""
+            self._say(
+                f"{name}: training may be going wrong",
+                f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{done}",
+            )
+        elif event["event"] in ("failed", "killed"):
+            self._say(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
+
+    def _act(self, name: str) -> str:
+        """Do what the owner wants done with a sick run. Returns what was done, as the end of a message."""
+        run = self._listing.folder / name
+        wanted = marks(run).get("if_sick") or self._if_sick
+        if wanted == "tell" or not buttons.may_tell(run):
+            return ""
+        try:
+            if wanted == "stop":
+                buttons.tell(run, "stop")
+                return "\nThe run was ended."
+            if self._halved.get(name, 0) < HALVES_MAX:
+                rate = _learning_rate(run) / 2
+                buttons.tell(run, "set lr", f"{rate:g}")
+                self._halved[name] = self._halved.get(name, 0) + 1
+                return f"\nIts learning rate is {rate:g} now."
+        except GossipError as error:
+            return f"\nNothing could be done: {error}"
+        return ""
+
+    def _look_for_silent(self, name: str, log: RunHistory, now: float) -> None:
+        for node in log.nodes.values():
+            key = name, node.name
+            silent_s = now - float(node.status.get("t") or now)
+            if node.end:
+                continue
+            if silent_s > GONE_S and key not in self._gone:
+                self._gone.add(key)
+                self._say(f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes.")
+            elif silent_s < GONE_S:
+                self._gone.discard(key)
+
+    def _say(self, title: str, text: str) -> None:
+        try:
+            self._tell(title, text or title)
+        except Exception as error:  # whatever a service's client raises must not end the watch
+            print(f"a message was not delivered ({title}): {error}", flush=True)
+
+
+def _result(row: dict[str, Any]) -> str:
+    accuracy = row["accuracy"]
+    return "" if accuracy is None else f"accuracy {accuracy:.1%}"
+
+
+def _learning_rate(run: Path) -> float:
+    """The run's own, or as its owner set it last."""
+    moments = RunFolder(run).history().moments
+    said = [event["value"] for event in moments if event["event"] == "command" and event.get("name") == "set lr"]
+    return float(said[-1] if said else RunFolder(run).experiment().train.learning_rate)

@@ -1,0 +1,198 @@
+"""A directory's web server: the list of trainings for programs, a page for people, and new entries from owners.
+
+openapi.json, beside this file, describes the requests and answers.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hmac
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoint
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, Response
+from starlette.routing import Route
+
+from gossip.apps.directory.choosing import HOURS, best
+from gossip.apps.directory.contacts import Contacts, read_contacts
+from gossip.apps.directory.entry import ENTRY_BYTES_MAX
+from gossip.apps.directory.page import page
+from gossip.apps.directory.static import configuration_of
+from gossip.apps.directory.store import Entries, Shelf, open_list
+from gossip.errors import GossipError, SpecError
+from gossip.observe import strict_json
+from gossip.spec.units import bytes_of
+
+OPENAPI = Path(__file__).with_name("openapi.json")
+OLD_S = 60.0  # after which the whole list is made anew in any case: entries expire
+# Making it takes a second for 10,000 entries, some of which change all the time. So what takes longer than QUICK_S is
+# done less often: for WORK_SHARE of the time, at most.
+QUICK_S, WORK_SHARE = 0.2, 0.05
+HOURS_MAX = 1e6
+HEADERS = {"Cache-Control": "no-cache", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
+
+
+class Whole(NamedTuple):
+    """All open trainings as of a moment, in the forms in which they are asked for."""
+
+    entries: Entries  # what they were made from
+    at: float
+    rest_s: float  # before they are made anew
+    text: bytes
+    packed: bytes
+    page: str
+
+
+class Directory:
+    """Answers from the entries that a shelf has in memory."""
+
+    def __init__(self, shelf: Shelf) -> None:
+        self._shelf, self._lock = shelf, threading.Lock()
+        self._whole: Whole | None = None
+        self._contacts = Contacts()
+        self.routes = [
+            Route("/", self._page),
+            Route("/list", self._add, methods=["POST"]),
+            Route("/list", self._list),
+            Route("/default", self._default),
+            Route("/model", self._model),
+            Route("/members", self._members, methods=["GET", "POST"]),
+            Route("/configuration/{id}.json", self._configuration),
+            Route("/openapi.json", self._openapi),
+        ]
+
+    async def _page(self, request: Request) -> Response:
+        return HTMLResponse((await run_in_threadpool(self._all)).page)
+
+    async def _list(self, request: Request) -> Response:
+        whole = await run_in_threadpool(self._all)
+        if "gzip" in request.headers.get("accept-encoding", ""):
+            return _json(whole.packed, headers={"Content-Encoding": "gzip", "Vary": "Accept-Encoding"})
+        return _json(whole.text, headers={"Vary": "Accept-Encoding"})
+
+    def _all(self) -> Whole:
+        with self._lock:
+            entries, now, known = self._shelf.entries, time.time(), self._whole
+            if known is not None and 0 <= now - known.at < (known.rest_s if entries is not known.entries else OLD_S):
+                return known
+            text = open_list(entries, now)
+            packed = gzip.compress(text, compresslevel=1)
+            shown = page([kept.entry for kept in entries.values()], now)
+            rest_s = max(0.0, time.time() - now - QUICK_S) / WORK_SHARE
+            self._whole = Whole(entries, now, rest_s, text, packed, shown)
+            return self._whole
+
+    async def _add(self, request: Request) -> Response:
+        """Keep an entry that its owner has sent."""
+        content = await _body(request, "one entry")
+        try:
+            said = msgspec.json.decode(content, type=dict)
+        except (ValueError, RecursionError) as error:
+            raise HTTPException(400, f"no entry of gossip publish: {error}") from error
+        entry = await run_in_threadpool(self._shelf.add, said, time.time())
+        return _json({"id": entry.id, "expires": entry.expires}, 201)
+
+    async def _default(self, request: Request) -> Response:
+        asked, limits = request.query_params, {}
+        for name in ("memory", "disk"):
+            if asked.get(name):
+                limits[f"{name}_bytes"] = _read(name, asked[name], bytes_of)
+        hours = _read("hours", asked["hours"], _hours) if asked.get("hours") else HOURS
+        entries = self._shelf.entries
+        found = best((kept.entry for kept in entries.values()), time.time(), hours=hours, **limits)
+        if found is None:
+            raise HTTPException(404, "no open training here that such a machine could help; see /list for all")
+        return _json(entries[found.id].text)
+
+    async def _model(self, request: Request) -> Response:
+        return _json(self._text_of(request.query_params.get("model_id", "")))
+
+    async def _members(self, request: Request) -> Response:
+        """Where a training's members can be reached now. They send that themselves."""
+        name = request.query_params.get("model_id", "")
+        self._text_of(name)
+        if request.method == "POST":
+            try:
+                self._contacts.add(name, read_contacts(await _body(request, "some members")), time.time())
+            except ValueError as error:
+                raise HTTPException(400, f"no list of members: {error}") from error
+        return _json(msgspec.json.encode(self._contacts.of(name, time.time())))
+
+    async def _configuration(self, request: Request) -> Response:
+        return _json(configuration_of(self._text_of(request.path_params["id"])))
+
+    def _text_of(self, name: str) -> bytes:
+        kept = self._shelf.entries.get(name)
+        if kept is None or kept.entry.expires <= time.time():
+            raise HTTPException(404, f"{name[:40]!r}: no open training has this id; expected model_id=ID, from /list")
+        return kept.text
+
+    async def _openapi(self, request: Request) -> Response:
+        return _json(OPENAPI.read_bytes())
+
+
+async def _body(request: Request, expected: str) -> bytes:
+    content = bytearray()
+    async for part in request.stream():
+        content += part
+        if len(content) > ENTRY_BYTES_MAX:
+            raise HTTPException(413, f"more than {ENTRY_BYTES_MAX:,} bytes; expected {expected}")
+    return bytes(content)
+
+
+def _read(name: str, text: str, reader: Callable[[str], float]) -> float:
+    try:
+        return reader(text)
+    except SpecError as error:
+        raise HTTPException(400, f"{name} = {error}") from error
+
+
+def _hours(text: str) -> float:
+    try:
+        hours = float(text)
+    except ValueError:
+        hours = 0.0
+    if not 0 < hours <= HOURS_MAX:
+        raise SpecError(f"{text!r}: expected a number of hours above 0, such as 2")
+    return hours
+
+
+def _json(said: bytes | dict[str, Any], status: int = 200, headers: dict[str, str] | None = None) -> Response:
+    content = said if isinstance(said, bytes) else strict_json(said)
+    return Response(content, status, headers, "application/json")
+
+
+async def _refuse(request: Request, error: Exception) -> Response:
+    """One sentence for whatever is wrong."""
+    if isinstance(error, HTTPException):
+        advice = "; a directory's address is that of its page" if error.detail == "Not Found" else ""
+        return _json({"error": error.detail + advice}, error.status_code)
+    return _json({"error": str(error)}, 400)
+
+
+def application(shelf: Shelf, key: str = "") -> Starlette:
+    """key: what readers and owners must give as ?key=; "" for a directory that is open to all."""
+
+    async def guard(request: Request, answer: RequestResponseEndpoint) -> Response:
+        if hmac.compare_digest(request.query_params.get("key", "").encode(), key.encode()) or not key:
+            response = await answer(request)
+        else:
+            response = _json({"error": "this directory wants its key: ADDRESS?key=..."}, 401)
+        response.headers.update(HEADERS)
+        return response
+
+    return Starlette(
+        routes=Directory(shelf).routes,
+        middleware=[Middleware(BaseHTTPMiddleware, dispatch=guard)],
+        exception_handlers={HTTPException: _refuse, GossipError: _refuse},
+    )

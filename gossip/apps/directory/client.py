@@ -1,0 +1,151 @@
+"""Reads a directory of trainings, and trusts only what the trainings' owners have signed."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import http.client
+import re
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
+
+import msgspec
+
+from gossip.apps.directory.contacts import Contact, read_contacts
+from gossip.apps.directory.entry import Entry
+from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, Shelf, sort_out
+from gossip.errors import NetworkError, SpecError, cause
+from gossip.util.text import parse_json
+
+__all__ = ["Entry", "trainings"]
+
+TIMEOUT_S = 20.0  # for one connect or read
+SHOWN_MAX = 5  # refused entries that are named
+ANSWER_BYTES_MAX = 64 << 10  # to an entry that was sent
+
+
+def trainings(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[Entry]:
+    """The open trainings of a directory. Raises GossipError, one sentence, where it cannot be read.
+
+    address: http(s)://..., or a folder. key: of a directory that is not open to all, unless the address has it.
+    say: gets a line for each entry that was left out, and why; without it they are printed to stderr.
+    """
+    refused, now = list[str](), time.time()
+    if is_url(address):
+        found = sort_out(_list_of(address, key), now, refused)
+    else:
+        shelf = Shelf(existing_folder(address))
+        refused += shelf.look(now)
+        found = shelf.entries
+    more = len(refused) - SHOWN_MAX
+    for line in (*refused[:SHOWN_MAX], *([f"{more} more"] if more > 0 else [])):
+        (say or _print)(f"left out {line}")
+    return [kept.entry for kept in found.values() if kept.entry.expires > now]
+
+
+def send(address: str, entry: bytes, key: str = "") -> None:
+    """Send a signed entry to a directory. Raises NetworkError, with the directory's reason where it refuses."""
+    with contextlib.suppress(ValueError, TypeError, KeyError):
+        if parse_json(_ask(address, key, entry))["id"]:
+            return
+    # After a redirect, say from http to https, only the question was sent on.
+    raise NetworkError(
+        f"{_host(address)}: did not take the entry; is this a directory's address, or is it at https://?"
+    )
+
+
+def contacts(address: str, training: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
+    """Where members of the training with this id can be reached, as a served directory has heard. Raises NetworkError.
+
+    report: those that we know, which it gets first.
+    """
+    try:
+        found = read_contacts(_ask(address, key, msgspec.json.encode(report) if report else None, training))
+    except ValueError as error:
+        raise NetworkError(f"{_host(address)}: has no list of members; is this a directory's address?") from error
+    if not set(report) <= set(found):
+        raise NetworkError(f"{_host(address)}: did not take the members' addresses; is it at https://?")
+    return found
+
+
+def is_url(address: str) -> bool:
+    """Whether a directory is on a web server, and not in a folder."""
+    return address.lower().startswith(("http://", "https://"))
+
+
+def folder_of(place: str) -> Path:
+    """The folder that a person means. Raises SpecError for an address without http://."""
+    if (
+        re.match(r"([\w.-]+:\d+|www\.[\w.-]+|[\w.-]+\.(com|org|net|edu|io))(/|\Z)|https?:", place)
+        and not Path(place).exists()
+    ):
+        raise SpecError(f"{place}: expected a folder, or an address that begins with http:// or https://")
+    return Path(place).expanduser()
+
+
+def existing_folder(place: str) -> Path:
+    """The same for reading. Raises SpecError where there is none."""
+    if not (folder := folder_of(place)).is_dir():
+        raise SpecError(f"{place}: no such folder; a directory on the web begins with https:// or http://")
+    return folder
+
+
+def _print(line: str) -> None:
+    from gossip.ui.streams import printable
+
+    print(printable(line), file=sys.stderr)
+
+
+def _list_of(address: str, key: str) -> list[dict[str, Any]]:
+    try:
+        return msgspec.json.decode(_ask(address, key), type=list[dict[str, Any]])
+    except (ValueError, RecursionError) as error:
+        raise NetworkError(
+            f"{_host(address)}: has no list of trainings ({error}); is this a directory's address?"
+        ) from error
+
+
+def _ask(address: str, key: str, body: bytes | None = None, training: str = "") -> bytes:
+    """What a directory answers at /list, or with a training's id at /members. body: is sent. Raises NetworkError."""
+    headers = {"User-Agent": "gossip-sgd", "Accept-Encoding": "gzip", "Content-Type": "application/json"}
+    most = LIST_BYTES_MAX if body is None and not training else ANSWER_BYTES_MAX
+    try:
+        request = urllib.request.Request(_url(address, key, training), body, headers)
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
+            is_packed = answer.headers.get("Content-Encoding") == "gzip"
+            data = (gzip.GzipFile(fileobj=answer) if is_packed else answer).read(most + 1)
+    except urllib.error.HTTPError as error:
+        raise NetworkError(f"{_host(address)}: {_reason(error)}") from error
+    except (OSError, EOFError, ValueError, http.client.HTTPException) as error:
+        reason = getattr(error, "reason", error)
+        why = cause(reason) if isinstance(reason, Exception) else reason
+        raise NetworkError(f"{_host(address)}: cannot be reached ({why}); is the address right?") from error
+    if len(data) > most:
+        raise NetworkError(f"{_host(address)}: its answer has more than {most:,} bytes; is this a directory's address?")
+    return data
+
+
+def _reason(error: urllib.error.HTTPError) -> str:
+    """What the directory says itself, if it is one."""
+    try:
+        return str(parse_json(error.read(ANSWER_BYTES_MAX))["error"])
+    except (OSError, ValueError, KeyError, TypeError, http.client.HTTPException):
+        return f"answers {error.code} {error.reason}; is this a directory's address?"
+
+
+def _url(address: str, key: str, training: str) -> str:
+    parts = urlsplit(address)
+    asked = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": training} if training else {})
+    path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if training else LIST}"
+    return urlunsplit((parts.scheme, parts.netloc, path, urlencode(asked), ""))
+
+
+def _host(address: str) -> str:
+    """The address without its key, for messages."""
+    return address.partition("?")[0][:200]

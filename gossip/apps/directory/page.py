@@ -1,0 +1,113 @@
+"""A directory's page for people, as one file: it works from any web server. All text of others is escaped.
+
+Only page.js runs on it: the page names that script's hash, and forbids every other one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from base64 import b64encode
+from collections.abc import Iterable, Sequence
+from html import escape
+from pathlib import Path
+
+from gossip.apps.directory.choosing import HOURS, hours_saved
+from gossip.apps.directory.entry import Entry
+from gossip.spec.units import duration
+
+SHOWN_MAX = 200  # more would take a phone seconds
+HERE = Path(__file__).parent
+STYLES = HERE.parent / "board" / "page" / "board.css", HERE / "page.css"
+SCRIPT = HERE / "page.js"
+WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 340, 96, 38, 8, 16  # of a curve; the last three are for its labels
+
+
+def page(entries: Iterable[Entry], now: float) -> str:
+    """The page with the open trainings, first those that need help most."""
+    there = sorted((each for each in entries if each.expires > now), key=lambda each: -hours_saved(each, now, HOURS))
+    more = len(there) - SHOWN_MAX
+    cards = "\n".join(_card(each, now) for each in there[:SHOWN_MAX])
+    rest = f'<p class="soft">and {more:,} more in the <a href="list">whole list</a></p>' if more > 0 else ""
+    none = "" if there else "<p>No training is open now.</p>"
+    style, script = "\n".join(path.read_text(encoding="utf-8") for path in STYLES), SCRIPT.read_text(encoding="utf-8")
+    allowed = f"style-src '{_hash(style)}'; script-src '{_hash(script)}'"
+    return f"""<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; {allowed}; base-uri 'none'">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>Trainings that you can help</title>
+<style>{style}</style>
+</head>
+<body>
+<header><span class="home">gossip</span></header>
+<main>
+<h1>Trainings that you can help</h1>
+<p>These neural networks are trained by volunteers, on ordinary computers. Yours can join with one command:</p>
+<div class="command"><code>gossip volunteer ADDRESS-OF-THIS-PAGE</code> <button hidden>Copy</button></div>
+<p class="soft">The command comes with the Python package gossip-sgd. You need no account. Ctrl-C ends it.</p>
+{none}<div class="trainings">
+{cards}
+</div>
+{rest}</main>
+<script>{script}</script>
+</body>
+</html>
+"""
+
+
+def _hash(text: str) -> str:
+    """As a Content-Security-Policy names a script or a style."""
+    return f"sha256-{b64encode(hashlib.sha256(text.encode()).digest()).decode()}"
+
+
+def _card(entry: Entry, now: float) -> str:
+    left = "–" if entry.until is None or entry.until <= now else duration(entry.until - now)
+    figures = (
+        (f"{entry.members:,}", "helps now" if entry.members == 1 else "help now"),
+        ("–" if entry.accuracy is None else f"{100 * entry.accuracy:.1f} %", "accuracy"),
+        (left, "to go"),
+    )
+    numbers = "".join(f"<div><b>{escape(number)}</b>{what}</div>" for number, what in figures)
+    data = f" ({escape(entry.dataset[0].dataset_name)})" if entry.dataset else ""
+    who = "For those with such data of their own." if entry.needs_own_data else "Anybody can help."
+    return f"""<article class="card">
+<h2 dir="auto">{escape(entry.title)}</h2>
+<p class="said" dir="auto">{escape(entry.description)}</p>
+{_curve(entry.curve)}
+<div class="big">{numbers}</div>
+<p class="soft">{entry.parameters:,} parameters learn {entry.classes:,} classes from {entry.samples:,} samples{data}.
+Needs {entry.memory_bytes / 1e9:.1f} GB of memory and {entry.disk_bytes / 1e9:.1f} GB on the disk.
+{_speed(entry)}{who}</p>
+</article>"""
+
+
+def _speed(entry: Entry) -> str:
+    if not entry.samples_per_s:
+        return ""
+    sends = f" and sends {entry.upload_bytes_per_s * 3600 / 1e6:,.0f} MB an hour" if entry.upload_bytes_per_s else ""
+    return f"A typical member trains on {entry.samples_per_s:,.10g} samples a second{sends}; slower ones help, too. "
+
+
+def _curve(points: Sequence[tuple[float, float]]) -> str:
+    """Accuracy over time, from 0 to 100 %; "" for less than two points."""
+    if len(points) < 2 or points[-1][0] <= points[0][0]:
+        return ""
+    right, low, high = WIDTH - 4, HEIGHT - BOTTOM, TOP
+    first, last = points[0][0], points[-1][0]
+    places = (
+        f"{LEFT + (at - first) / (last - first) * (right - LEFT):.1f} {low - share * (low - high):.1f}"
+        for at, share in points
+    )
+    rules = "".join(
+        f'<line x1="{LEFT}" x2="{right}" y1="{y}" y2="{y}"/>'
+        f'<text x="{LEFT - 4}" y="{y + 3}" text-anchor="end">{label}</text>'
+        for y, label in ((high, "100 %"), ((low + high) / 2, "50 %"), (low, "0"))
+    )
+    words = f"accuracy from {100 * points[0][1]:.0f} % to {100 * points[-1][1]:.0f} % in {duration(last - first)}"
+    return (
+        f'<svg class="curve" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{words}">{rules}'
+        f'<path d="M{" L".join(places)}"/>'
+        f'<text x="{right}" y="{HEIGHT - 3}" text-anchor="end">accuracy over {duration(last - first)}</text></svg>'
+    )

@@ -1,0 +1,227 @@
+"""Writes the entry of a running training: what it is, from its experiment; how it goes, from its members."""
+
+from __future__ import annotations
+
+import ipaddress
+import statistics
+import time
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from math import prod
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.directory.client import contacts, folder_of, is_url, send
+from gossip.apps.directory.contacts import CONTACTS_MAX, Contact
+from gossip.apps.directory.entry import (
+    DESCRIPTION_MAX,
+    POINTS_MAX,
+    RATE_MAX,
+    REMOVED,
+    TITLE_MAX,
+    DataFile,
+    Entry,
+    id_of,
+    read_entry,
+    signed,
+)
+from gossip.deploy.doctor import memory_needed
+from gossip.errors import GossipError, NetworkError, SpecError, cause
+from gossip.history import NodeHistory
+from gossip.live.find_swarm import swarm_of_run, ticket_of
+from gossip.live.owner_client import client_of, owner_key_of
+from gossip.live.status import report_now
+from gossip.observe import write_atomically
+from gossip.protocol.interface.messages import Status, Update
+from gossip.runs import RunFolder
+from gossip.spec import Experiment
+from gossip.ui.streams import printable
+from gossip.util.text import parse_json
+
+DISK_BYTES = 300e6  # of a node, beside its data: events, and a small model
+MODEL_COPIES = 36  # bytes on the disk for each parameter: three checkpoints of the model, its momentum and a reference
+
+
+class Publisher:
+    """Publishes one run, as often as wanted."""
+
+    def __init__(self, run: RunFolder, key_file: Path | None, title: str, description: str) -> None:
+        """key_file: with the owner's key; None for that in the run's folder.
+
+        Raises GossipError where the key is another one, or strangers could not join.
+        """
+        self._run, self._experiment = run, run.experiment()
+        self._key = owner_key_of(swarm_of_run(run), key_file)
+        if self._experiment.owner != self._key.public:
+            raise SpecError(f"this key is not the owner's of that run, whose spec says {self._experiment.owner}")
+        if self._experiment.model.torch:
+            raise SpecError(f"{run.path}: its members train in programs of their own, so strangers could not join it")
+        self._title = _text("title", " ".join(title.split()), 1, TITLE_MAX)
+        self._description = _text("description", description.strip(), 0, DESCRIPTION_MAX)
+
+    def publish(self, places: Iterable[str], valid_s: float) -> Entry:
+        """Write an entry as of now into each folder, and send it to each address.
+
+        Raises GossipError, which says where that failed; all other places have the entry then.
+        """
+        return _deliver(self._entry(valid_s), places)
+
+    def remove(self, places: Iterable[str]) -> Entry:
+        """Replace the entry by one that nobody shows. No member has to run for that. Raises GossipError."""
+        entry = Entry(
+            id="",
+            title=self._title,
+            description="",
+            ticket="NONE",
+            memory_bytes=0,
+            disk_bytes=0,
+            members=0,
+            until=None,
+            swarm=swarm_of_run(self._run).swarm_id.hex(),
+            made=round(time.time(), 3),
+            expires=REMOVED,
+        )
+        return _deliver(signed(entry, {}, self._key), places)
+
+    def _entry(self, valid_s: float) -> bytes:
+        (swarm, living), now = _look(self._run), time.time()
+        doors = [(member.address, member.key) for member in living if member.address]
+        accuracies = [member.status.accuracy for member in living if member.status.accuracy >= 0]
+        entry = Entry(
+            id="",
+            title=self._title,
+            description=self._description,
+            ticket=ticket_of(self._run, doors, valid_s, now).text(),
+            members=len(living),
+            until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
+            swarm=swarm_of_run(self._run).swarm_id.hex(),
+            made=round(now, 3),
+            expires=int(now + valid_s),
+            accuracy=round(sum(accuracies) / len(accuracies), 4) if accuracies else None,
+            curve=curve_of(self._run),
+            **speed_of(member.status for member in living),
+            **self._facts,
+        )
+        return signed(entry, parse_json(self._experiment.canonical()), self._key)
+
+    @cached_property
+    def _facts(self) -> dict[str, Any]:
+        """What is trained, on what, and what a member needs for that: fields of an entry."""
+        return _of_experiment(self._experiment)
+
+
+def report_members(run: RunFolder, places: Iterable[str]) -> str:
+    """Tell served directories where the members are now, as any member may. Returns the training's id.
+
+    Raises GossipError, which says where that failed.
+    """
+    known = [Contact(member.address, member.key.hex()) for member in _look(run)[1] if member.address]
+    training = id_of(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
+    _at_each(places, lambda place: contacts(place, training, report=known[:CONTACTS_MAX]))
+    return training
+
+
+def _look(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
+    """The swarm's totals and its living members. Raises GossipError where nobody could join."""
+    found = swarm_of_run(run)
+    if found.permit is None:
+        raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
+    with client_of(found) as client:
+        client.look()
+        swarm, living = report_now(client, {})["swarm"], [seen.update for seen in client.living()]
+    if not any(member.address for member in living):
+        raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")
+    return swarm, living
+
+
+def _deliver(text: bytes, places: Iterable[str]) -> Entry:
+    entry = read_entry(parse_json(text), time.time())
+
+    def deliver(place: str) -> None:
+        if is_url(place):
+            send(place, text)
+        else:
+            write_atomically(folder_of(place) / f"{entry.id}.json", text)
+
+    _at_each(places, deliver)
+    return entry
+
+
+def _at_each(places: Iterable[str], do: Callable[[str], object]) -> None:
+    """Raises NetworkError, once all have been tried."""
+    failed, done = [], []
+    for place in places:
+        try:
+            do(place)
+            done.append(f"it has worked for {place.partition('?')[0]}")
+        except GossipError as error:
+            failed.append(str(error))
+        except OSError as error:
+            failed.append(f"{place}: cannot be written ({cause(error)}); choose another folder")
+    if failed:
+        raise NetworkError("; ".join(failed + done))
+
+
+def speed_of(members: Iterable[Status]) -> dict[str, Any]:
+    """How fast the median member trains and sends, to two digits: fields of an entry."""
+    working = [each for each in members if each.samples and each.samples_per_s > 0]
+    rates = {
+        "samples_per_s": [each.samples_per_s for each in working],
+        # A member alone has sent nothing but greetings.
+        "upload_bytes_per_s": [each.bytes_sent / each.samples * each.samples_per_s for each in working if working[1:]],
+    }
+    return {name: min(RATE_MAX, float(f"{statistics.median(told):.2g}")) for name, told in rates.items() if told}
+
+
+def is_local(address: str) -> bool:
+    """Whether HOST:PORT surely cannot be reached from the internet."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return not ipaddress.ip_address(host).is_global
+    except ValueError:
+        return "." not in host or host.endswith(".local")
+
+
+def _text(name: str, given: str, least: int, most: int) -> str:
+    if not least <= len(given) <= most:
+        raise SpecError(f"--{name}: {len(given):,} characters, expected {least} to {most:,}")
+    return printable(given)
+
+
+def _of_experiment(experiment: Experiment) -> dict[str, Any]:
+    from gossip.training.building import model_of
+
+    recipe, parameters = experiment.recipe, model_of(experiment).dim
+    memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
+    if recipe.is_chunked:  # a member holds as much of the training data as it has room for
+        memory -= recipe.train_samples * (prod(recipe.shape) + 1)
+    files = (
+        DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
+        for file in recipe.files
+    )
+    return {
+        "memory_bytes": int(memory),
+        "disk_bytes": int(DISK_BYTES + disk + MODEL_COPIES * parameters),
+        "needs_own_data": recipe.is_own,
+        "parameters": parameters,
+        "samples": recipe.train_samples,
+        "classes": len(recipe.classes),
+        "dataset": tuple(files),
+    }
+
+
+def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
+    """(seconds since the start, accuracy) of the run's node with the longest curve, POINTS_MAX points at most."""
+    try:
+        nodes = run.history().nodes.values()
+    except GossipError:  # the curve is the least of an entry
+        return ()
+    points = max(map(_points, nodes), key=len, default=[])
+    step = max(1, -(-len(points) // (POINTS_MAX - 1)))
+    return tuple(points[::step] + (points[-1:] if (len(points) - 1) % step else []))
+
+
+def _points(node: NodeHistory) -> list[tuple[float, float]]:
+    began = node.joined_at or node.began_at
+    told = [(point["t"], point["accuracy"]) for point in node.points if "accuracy" in point]
+    return [(round(max(0.0, at - began)), round(accuracy, 4)) for at, accuracy in told]

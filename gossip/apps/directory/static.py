@@ -1,0 +1,36 @@
+"""Writes a directory as plain files: its page, its list, and each training's experiment."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from gossip.apps.directory.page import page
+from gossip.apps.directory.store import LIST, Entries, open_list
+from gossip.errors import SpecError, cause
+from gossip.observe import strict_json, write_atomically
+
+
+def write(entries: Entries, folder: Path, now: float) -> int:
+    """Returns how many trainings are open. Raises SpecError.
+
+    The files have the addresses that a served directory answers at, so readers need not know which one they ask.
+    """
+    there = {name: kept for name, kept in entries.items() if kept.entry.expires > now}
+    files = {f"configuration/{name}.json": configuration_of(kept.text) for name, kept in there.items()}
+    files[LIST] = open_list(there, now)
+    files["index.html"] = page((kept.entry for kept in there.values()), now).encode()
+    for name, content in files.items():
+        path = folder / name
+        try:
+            if not path.is_file() or path.read_bytes() != content:  # thousands of experiments stay as they were
+                write_atomically(path, content)
+        except OSError as error:
+            raise SpecError(f"{path}: cannot be written ({cause(error)}); choose another folder") from error
+    return len(there)
+
+
+def configuration_of(entry: bytes) -> bytes:
+    """The experiment in an entry's text."""
+    return strict_json(msgspec.json.decode(entry, type=dict)["experiment"]).encode()

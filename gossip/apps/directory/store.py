@@ -1,0 +1,138 @@
+"""The entries in a folder: read, checked, and kept up to date as its files change.
+
+A file holds one entry (*.json), or many: `list`, as directories on the web have it. Safe to use from several threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from gossip.apps.directory.entry import ENTRY_BYTES_MAX, Entry, as_json, read_entry, refuse_expired
+from gossip.errors import PeerError, SpecError, cause
+from gossip.observe import write_atomically
+
+LIST = "list"
+LIST_BYTES_MAX = 256 << 20  # 10,000 entries take some 40 MB
+FILES_MAX = 20_000  # anybody may send entries to an open directory; its disk must not run full
+
+
+class Kept(NamedTuple):
+    """A good entry, and its signed text, which is what others get."""
+
+    entry: Entry
+    text: bytes
+
+
+Entries = dict[str, Kept]  # by id
+Stamp = tuple[int, int]  # a file's time in ns and size
+
+
+class Shelf:
+    """A directory's folder."""
+
+    def __init__(self, folder: Path) -> None:
+        """Raises SpecError where there is no such folder."""
+        if not folder.is_dir():
+            raise SpecError(f"{folder}: no such folder; expected one with entries, which gossip publish writes")
+        self.folder = folder
+        self.entries: Entries = {}  # expired ones too; replaced as a whole, never changed
+        self._files: dict[str, tuple[Stamp, Entries]] = {}
+        self._lock = threading.Lock()
+
+    def look(self, now: float) -> list[str]:
+        """Read what has changed. Returns a line for each entry that was refused. Raises SpecError."""
+        refused: list[str] = []
+        with self._lock:
+            files: dict[str, tuple[Stamp, Entries]] = {}
+            try:
+                for file in os.scandir(self.folder):
+                    with contextlib.suppress(FileNotFoundError):  # deleted just now
+                        if _may_hold_entries(file):
+                            files[file.name] = self._read(file, now, refused)
+            except OSError as error:
+                raise SpecError(f"{self.folder}: cannot be read ({cause(error)})") from error
+            if files != self._files:
+                self._files, found = files, Entries()
+                for _, entries in files.values():
+                    add_latest(found, entries)
+                self.entries = found
+        return refused
+
+    def _read(self, file: os.DirEntry[str], now: float, refused: list[str]) -> tuple[Stamp, Entries]:
+        """What a file holds: as known, unless it has changed."""
+        stat = file.stat()
+        stamp = stat.st_mtime_ns, stat.st_size
+        known = self._files.get(file.name)
+        if known is not None and known[0] == stamp:
+            return known
+        most = LIST_BYTES_MAX if file.name == LIST else ENTRY_BYTES_MAX
+        try:
+            if stat.st_size > most:
+                raise ValueError(f"{stat.st_size:,} bytes, expected {most:,} at most")
+            said = msgspec.json.decode(Path(file.path).read_bytes(), type=list[dict[str, Any]] | dict[str, Any])
+        except (PermissionError, ValueError, RecursionError) as error:
+            refused.append(f"{file.name}: unreadable: {cause(error)}")
+            return stamp, {}
+        return stamp, sort_out(said if isinstance(said, list) else [said], now, refused, file.name)
+
+    def add(self, said: dict[str, Any], now: float) -> Entry:
+        """Check an entry that somebody has sent, and keep it. Raises PeerError; SpecError where it cannot be kept."""
+        entry = read_entry(said, now)
+        refuse_expired(entry, now)
+        with self._lock:
+            known = self.entries.get(entry.id)
+            if known is not None and known.entry.made > entry.made:
+                raise PeerError("old", "a later one of the same training is here")
+            name = f"{entry.id}.json"
+            if name not in self._files and len(self._files) >= FILES_MAX:
+                raise SpecError(f"this directory is full: it has {FILES_MAX:,} entries")
+            kept = Kept(entry, as_json(said))
+            try:
+                write_atomically(self.folder / name, kept.text)
+                stat = (self.folder / name).stat()
+            except OSError as error:
+                raise SpecError(f"this directory cannot keep entries now ({cause(error)})") from error
+            self._files[name] = (stat.st_mtime_ns, stat.st_size), {entry.id: kept}
+            self.entries = self.entries | {entry.id: kept}
+        return entry
+
+
+def _may_hold_entries(file: os.DirEntry[str]) -> bool:
+    is_named_so = file.name == LIST or (file.name.endswith(".json") and not file.name.startswith("."))
+    return is_named_so and file.is_file()
+
+
+def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source: str = "") -> Entries:
+    """All that their owners have signed. `refused` gets a line for each that is not, or has expired.
+
+    Expired ones are among them: an earlier entry, which would still be valid, must not take their place.
+    source: the name of the file with them.
+    """
+    found = Entries()
+    for each in said:
+        try:
+            entry = read_entry(each, now)
+            add_latest(found, {entry.id: Kept(entry, as_json(each))})
+            refuse_expired(entry, now)
+        except PeerError as error:
+            name = source if len(said) == 1 and source else str(each.get("id"))[:32]
+            refused.append(f"{name}: {error}")
+    return found
+
+
+def open_list(entries: Entries, now: float) -> bytes:
+    """All that have not expired, as a JSON list."""
+    return b"[" + b",".join(kept.text for kept in entries.values() if kept.entry.expires > now) + b"]"
+
+
+def add_latest(found: Entries, others: Entries) -> None:
+    """Of two entries of one training the later one counts."""
+    for name, kept in others.items():
+        if name not in found or kept.entry.made > found[name].entry.made:
+            found[name] = kept

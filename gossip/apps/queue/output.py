@@ -1,0 +1,129 @@
+"""Keeps what a command prints, and tells the figures in it as events of a run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.queue.figures import all_figures, finite
+from gossip.apps.queue.printed_losses import PrintedLosses
+from gossip.observe import EventFile, EventLog, strict_json
+from gossip.training.loss_watch import Finding
+
+OUTPUT_BYTES_MAX = 256 << 20  # kept of what a command prints
+LINE_BYTES_MAX = 64 << 10  # looked at for figures
+# Lines with figures that are told: at once so many, and then so many a second. So the curves of a short command are
+# whole, and one that prints for days fills no disk.
+AT_ONCE, PER_S = 1_000, 5
+TOUCH_EVERY_S = 5.0  # a run whose log is older counts as stopped
+
+
+class Output:
+    """output.log and events.jsonl of a run."""
+
+    def __init__(self, run: Path, name: str) -> None:
+        """Raises OSError."""
+        self.last = ""  # the last line that is not empty
+        self._name = name
+        self._log = (run / "output.log").open("ab", buffering=0)
+        self._path = run / "events.jsonl"
+        self._events = EventFile(self._path)
+        self._observe = EventLog(self._events, name, time.time, _Silent())
+        self._observe("started", {"pid": os.getpid()})
+        self._losses = PrintedLosses()
+        self._kept, self._rest = 0, b""
+        self._lines = 0  # with figures
+        self._step = self._epoch = self._newest_epoch = -1.0  # the last step, its epoch, and the last epoch named
+        self._before, self._heading = 0.0, ""  # steps of earlier epochs; the line above
+        self._told = 0  # events
+        self._held: dict[str, Any] = {}  # the last one, where it was one too many
+        self._began = self._touched = time.monotonic()
+
+    def __enter__(self) -> Output:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._write_held()
+        self._tell_of(self._losses.on_end())
+        self._log.close()
+        self._events.close()
+
+    def read(self, process: subprocess.Popen[bytes], patience_s: float) -> bool:
+        """Read what there is, and wait for more for so long at most. True once the command has closed its output."""
+        assert process.stdout is not None
+        fd = process.stdout.fileno()
+        if time.monotonic() > self._touched + TOUCH_EVERY_S:
+            self._touched = time.monotonic()
+            with contextlib.suppress(OSError):
+                os.utime(self._path)
+        if not select.select([fd], [], [], patience_s)[0]:
+            return False
+        data = os.read(fd, 1 << 16)
+        self._keep(data)
+        *lines, rest = (self._rest + data).replace(b"\r", b"\n").split(b"\n")
+        self._rest = rest[-LINE_BYTES_MAX:]
+        for line in [*lines, *([rest] if not data else [])]:
+            self._take(line[:LINE_BYTES_MAX].decode(errors="replace"))
+        return not data
+
+    def _keep(self, data: bytes) -> None:
+        with contextlib.suppress(OSError):  # a full disk: the command goes on
+            if self._kept < OUTPUT_BYTES_MAX <= self._kept + len(data):
+                data += b"\n[the rest was not kept]\n"
+            if self._kept < OUTPUT_BYTES_MAX:
+                self._log.write(data)
+        self._kept += len(data)
+
+    def _take(self, line: str) -> None:
+        if not line.strip():
+            return
+        self.last = line.strip()[:200]
+        read = all_figures(line, self._heading)
+        self._heading = line
+        figures = finite(read)
+        self._newest_epoch = read.get("epoch", self._newest_epoch)  # it may stand in a line of its own
+        if not figures and "loss" not in read:
+            return
+        self._lines += bool(figures)
+        step = self._place(read)
+        if figures:
+            self._tell({**figures, "step": step})
+        self._tell_of(self._losses.on_line(line, read, step))
+
+    def _place(self, read: dict[str, float]) -> float:
+        """The step of a line, counted on where a program begins anew with each epoch; or the line's number."""
+        if (step := read.get("step")) is not None:
+            if step < self._step and self._newest_epoch > self._epoch:
+                self._before += self._step
+            self._step, self._epoch = step, self._newest_epoch
+        return self._before + self._step if self._step >= 0 else self._lines
+
+    def _tell_of(self, findings: list[Finding]) -> None:
+        for finding in findings:
+            self._observe("finding", finding.told())
+
+    def _tell(self, figures: dict[str, float]) -> None:
+        self._held = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **figures}
+        if self._told < AT_ONCE + PER_S * (time.monotonic() - self._began):
+            self._told += 1
+            self._write_held()
+
+    def _write_held(self) -> None:
+        with contextlib.suppress(OSError):  # a full disk
+            if self._held:
+                self._events.write(strict_json(self._held) + "\n")
+        self._held = {}
+
+
+class _Silent:
+    """The supervisor has no terminal."""
+
+    def say(self, line: str) -> None: ...
+    def on_ticket(self, ticket: str) -> None: ...
+    def on_event(self, event: dict[str, Any]) -> None: ...
+    def on_warm_up(self, done: int, total: int, name: str) -> None: ...

@@ -1,0 +1,304 @@
+"""Starts the jobs of the queue as cores, memory and cards become free. One process per queue; it holds a lock.
+
+It ends once nothing waits or runs, and is started again by whoever adds a job, or looks at the queue after a reboot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from gossip.apps.queue.backends import place_of
+from gossip.apps.queue.store import CLAIMED, CUT_OFF, DONE, INTERRUPTED, OVER, RUNNING, WAITING, Job, Store, queue_file
+from gossip.process.logout import outliving
+from gossip.process.processes import is_alive, mark_of, start_in_background
+from gossip.util.limits import available_cores, granted_memory
+from gossip.util.locks import Lock, is_locked
+
+LOOK_EVERY_S = 0.5
+LOOK_ANYWAY_S = 30.0  # at all jobs, also where nothing is known to have changed
+LOST_LOOK_EVERY_S = 2.0  # at a job elsewhere that is ending: all users share Slurm's controller
+PAUSE_S = 10.0  # after a supervisor that ended before it began: the next one will hardly do better at once
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """What jobs may take together."""
+
+    cores: int
+    memory: int
+    gpus: int
+
+    @classmethod
+    def this(cls) -> Capacity:
+        return cls(available_cores(), granted_memory(), _cards())
+
+
+Machine = Capacity  # its name in earlier versions
+
+
+def _cards() -> int:
+    """NVIDIA cards of this machine."""
+    program = shutil.which("nvidia-smi")
+    if program is None:
+        return 0
+    try:
+        found = subprocess.run([program, "-L"], capture_output=True, text=True, timeout=20, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return 0
+    return sum(line.startswith("GPU ") for line in found.stdout.splitlines())
+
+
+@dataclass(slots=True)
+class Outlook:
+    """What a look at all jobs has found, and what would change it besides a change of a job."""
+
+    version: tuple[int, int]  # of the queue's file
+    has_work: bool = True
+    until: float = 0.0  # monotonic
+    processes: set[tuple[int, str]] = field(default_factory=set)  # of jobs that run or are about to: (id, mark)
+    disks: dict[str, int] = field(default_factory=dict)  # {folder: fewest bytes that a job there waits for}
+
+    def still_holds(self, version: tuple[int, int]) -> bool:
+        return (
+            version == self.version
+            and time.monotonic() < self.until
+            and all(is_alive(*process) for process in self.processes)
+            and not any(_space(folder, "free") >= wanted for folder, wanted in self.disks.items())
+        )
+
+
+class Scheduler:
+    """Looks at the queue again and again."""
+
+    def __init__(self, store: Store, machine: Capacity, start: Callable[[Job], int] | None = None) -> None:
+        """start: starts the supervisor of a job and returns its process id."""
+        self._store, self._machine = store, machine
+        self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
+        self._claims: dict[int, int] = {}  # the supervisor's process id, by job
+        self._lost: dict[int, tuple[float, float]] = {}  # by job: since when it has no supervisor, when to look again
+        self._starts_after = 0.0
+        self._outlook = Outlook((-1, -1))
+
+    def run(self, stays: bool = False) -> None:
+        """Until nothing waits or runs any more; stays: until the queue's file is gone."""
+        while self._store.path.exists():
+            # A full disk, a file that is locked for long, no process left: the queue waits until that has passed.
+            with contextlib.suppress(sqlite3.OperationalError, OSError):
+                if not self.look() and not stays:
+                    return
+            threading.Event().wait(LOOK_EVERY_S)
+
+    def look(self) -> bool:
+        """Do what is due. Returns whether anything waits or runs.
+
+        Looks at all jobs only where something may have changed: there may be thousands, for days.
+        """
+        version = self._store.version()
+        if not self._outlook.still_holds(version):
+            self._outlook = Outlook(version)
+            jobs = self._look_at_all()
+            self._look_ahead(jobs)
+        return self._outlook.has_work
+
+    def _look_at_all(self) -> dict[int, Job]:
+        jobs = self._store.jobs(is_open=True)
+        for job in jobs:
+            self._check_on(job)
+        if self._store.version() != self._outlook.version:
+            jobs = self._store.jobs(is_open=True)
+        found = {job.id: job for job in jobs}
+        full = set()  # places where a job waits for room, which no later one takes from it
+        for job in jobs:
+            if job.state != WAITING or time.monotonic() < self._starts_after or not self._is_due(job, found):
+                continue
+            place = place_of(job.place).name
+            if place in full or not self._has_room(job, found):
+                full.add(place)
+            elif self._store.claim(job.id, self._free_cards(found)[: job.gpus] if place_of(job.place).is_here else ()):
+                self._claims[job.id] = self._start(job)
+                found[job.id] = self._store.job(job.id)
+        return found
+
+    def _look_ahead(self, jobs: dict[int, Job]) -> None:
+        """Note until when there is nothing to do."""
+        outlook, now = self._outlook, time.monotonic()
+        outlook.has_work = any(map(_is_open, jobs.values()))
+        outlook.until = min(now + LOOK_ANYWAY_S, self._starts_after if self._starts_after > now else math.inf)
+        if self._lost:
+            outlook.until = now
+        for job in jobs.values():
+            if job.state == CLAIMED:
+                supervisor = self._claims.get(job.id, 0)
+                outlook.processes.add((supervisor, mark_of(supervisor)))
+            elif _holds(job):
+                outlook.processes.add((job.pid, job.process))
+
+    def _check_on(self, job: Job) -> None:
+        """Name what was cut off."""
+        if job.state != CLAIMED and _holds(job) and not is_alive(job.pid, job.process):
+            if self._has_ended(job):
+                self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
+        elif job.state == CLAIMED and not mark_of(self._claims.get(job.id, 0)):
+            if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
+                self._starts_after = time.monotonic() + PAUSE_S
+            self._store.release(job.id)
+
+    def _has_ended(self, job: Job) -> bool:
+        """Whether the command of a job that has lost its supervisor is over: elsewhere it may still save something."""
+        now = time.monotonic()
+        since, look_at = self._lost.setdefault(job.id, (now, now))
+        if now < look_at:
+            return False
+        if since == now:
+            place_of(job.place).make_sure_it_ended(job)
+        self._lost[job.id] = since, time.monotonic() + LOST_LOOK_EVERY_S
+        if not place_of(job.place).has_ended(job, now - since):
+            return False
+        del self._lost[job.id]
+        return True
+
+    def _is_due(self, job: Job, jobs: dict[int, Job]) -> bool:
+        """Whether only room is missing. A job that waits for something else lets later ones pass."""
+        before = [jobs[number] for number in job.after]
+        failed = next((each for each in before if each.state in OVER and each.state != DONE), None)
+        why = f"job {failed.id}, which must be done before, is {failed.state}" if failed else ""
+        if why := why or (why_never(job, self._machine) if place_of(job.place).is_here else ""):
+            self._store.refuse(job.id, why)
+            jobs[job.id] = self._store.job(job.id)
+            return False
+        if _disk(job, "free") < job.disk:
+            self._outlook.disks[job.folder] = min(job.disk, self._outlook.disks.get(job.folder, job.disk))
+            self._store.explain(job.id, f"begins once {job.disk / 1e9:.1f} GB of its disk are free")
+            return False
+        return all(each.state == DONE for each in before) and not _holds(job)
+
+    def _has_room(self, job: Job, jobs: dict[int, Job]) -> bool:
+        place = place_of(job.place)
+        taken = [each for each in jobs.values() if _holds(each) and place_of(each.place).name == place.name]
+        if not place.is_here:
+            return len(taken) < place.slots
+        return (
+            sum(each.cores for each in taken) + job.cores <= self._machine.cores
+            and sum(each.memory for each in taken) + job.memory <= self._machine.memory
+            and len(self._free_cards(jobs)) >= job.gpus
+        )
+
+    def _free_cards(self, jobs: dict[int, Job]) -> list[int]:
+        taken = {card for each in jobs.values() if _holds(each) for card in each.cards}
+        return [card for card in range(self._machine.gpus) if card not in taken]
+
+
+def _holds(job: Job) -> bool:
+    """Whether it takes room. One that was cancelled does until its command has ended, elsewhere also without us."""
+    is_ending = job.pid != 0 and not place_of(job.place).is_here
+    return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
+
+
+def _is_open(job: Job) -> bool:
+    return job.state not in OVER or _holds(job)
+
+
+def _disk(job: Job, what: str) -> float:
+    """The "total" or "free" bytes where its folder is. Nothing is known of another machine's disk."""
+    return _space(job.folder, what) if job.disk and place_of(job.place).has_our_folders else math.inf
+
+
+def _space(folder: str, what: str) -> float:
+    with contextlib.suppress(OSError):
+        return getattr(shutil.disk_usage(folder or "."), what)
+    return math.inf
+
+
+def why_never(job: Job, machine: Capacity) -> str:
+    """The reason why this machine can never run a job; "" where it can."""
+    if job.cores > machine.cores:
+        return f"wants {job.cores} cores, this machine has {machine.cores}"
+    if job.memory > machine.memory:
+        return f"wants {job.memory / 1e9:.1f} GB of memory, this machine has {machine.memory / 1e9:.1f}"
+    if job.gpus > machine.gpus:
+        return f"wants {job.gpus} graphics cards, this machine has {machine.gpus}"
+    if job.disk > (total := _disk(job, "total")):
+        return f"wants {job.disk / 1e9:.1f} GB of disk, its disk has {total / 1e9:.1f}"
+    return ""
+
+
+# -- The queue's own processes ---------------------------------------------------------------------------
+
+# -P and this line: in the user's folder, a file such as random.py would take the place of Python's own.
+START = (
+    "import runpy, sys; sys.path.append(sys.argv.pop(1)); "
+    "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
+)
+
+
+def _start_module(module: str, *words: str) -> int:
+    """Run a module in the background. Returns the id of its process."""
+    process = start_in_background(
+        [*outliving("the queue"), sys.executable, "-P", "-c", START, str(Path(__file__).parents[3]), module, *words],
+        cwd="/",  # it holds no folder that somebody may want to unmount
+        env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
+    )
+    return process.pid
+
+
+# -- One scheduler per queue -----------------------------------------------------------------------------
+
+
+def _lock_file() -> Path:
+    return queue_file().with_suffix(".lock")
+
+
+def is_running() -> bool:
+    try:
+        with _lock_file().open("rb") as file:
+            return is_locked(file.fileno())
+    except OSError:
+        return False
+
+
+def run_here(stays: bool = False) -> bool:
+    """Schedule until the queue is empty. False where another process does that already.
+
+    stays: wait for that process to end, and then for new jobs.
+    """
+    with Store() as store:
+        while True:
+            try:
+                lock = Lock(os.open(_lock_file(), os.O_RDWR | os.O_CREAT, 0o600), wait=stays)
+            except BlockingIOError:
+                return False
+            try:
+                Scheduler(store, Capacity.this()).run(stays)
+            finally:
+                lock.release()
+            # Whoever added a job while the lock was still held has started no other scheduler.
+            if not store.path.exists() or not _has_work(store):
+                return True
+
+
+def ensure() -> None:
+    """Start a scheduler in the background, if there is something to do and none runs."""
+    if not queue_file().exists() or is_running():
+        return
+    with Store() as store:
+        if _has_work(store):
+            _start_module("gossip.apps.queue.scheduler")
+
+
+def _has_work(store: Store) -> bool:
+    return any(map(_is_open, store.jobs(is_open=True)))
+
+
+if __name__ == "__main__":
+    run_here()

@@ -1,0 +1,129 @@
+"""Reads and writes a sweep's folder, so that an interrupted sweep can go on.
+
+sweep.json holds the experiment and the rows of the table, spec.toml the experiment's text, trials.jsonl one line per
+trial that has ended. A trial counts as soon as its line is complete. So however the sweep ends, no trial that has ended
+is lost. A lock allows one sweep at a time in a folder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.sweep.space import Point
+from gossip.apps.sweep.trials import Base, base_from_json, key_of
+from gossip.errors import SpecError, cause
+from gossip.observe import strict_json, sync, write_atomically
+from gossip.runs import RunLock
+from gossip.util.text import parse_json
+
+Record = dict[str, Any]
+"""One ended trial: trial, point, seed, end, accuracy, loss, samples, seconds, why, looks."""
+
+
+@dataclass(slots=True)
+class SweepFolder:
+    """A sweep's folder and its content. Made by `open_folder`, to sweep in it, or by `read_folder`, to read it."""
+
+    path: Path
+    base: Base
+    rows: list[tuple[int, Point]]  # (number, point); numbers never change, a larger sweep appends rows
+    records: dict[str, Record]  # by the trial's key
+    identity: str = ""  # `Base.identity` when its trials were trained
+    _lock: RunLock | None = None
+
+    def keep(self, points: Iterable[Point]) -> list[tuple[int, Point]]:
+        """Add rows for points that have none, and save. Returns the rows of all these points. Raises SpecError."""
+        points = list(points)
+        known = [point for _, point in self.rows]
+        for point in points:
+            if point not in known:
+                self.rows.append((len(self.rows) + 1, point))
+        found = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
+        try:
+            write_atomically(self.path / "sweep.json", strict_json(found).encode())
+            write_atomically(self.path / "spec.toml", self.base.text.encode())
+        except OSError as error:
+            raise SpecError(f"{self.path}: cannot be written ({error.strerror}); choose another --folder") from error
+        return [(number, point) for number, point in self.rows if point in points]
+
+    def add(self, record: Record) -> None:
+        """Save the record of a trial that has ended. Raises SpecError where it cannot be written."""
+        try:
+            with (self.path / "trials.jsonl").open("ab") as file:
+                file.write(strict_json(record).encode() + b"\n")
+                file.flush()
+                sync(file.fileno())
+        except OSError as error:
+            raise SpecError(f"{self.path}/trials.jsonl: cannot be written ({error.strerror}); make room") from error
+        self.records[key_of(record["point"], record["seed"])] = record
+
+    def close(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
+
+
+def open_folder(path: Path, base: Base) -> SweepFolder:
+    """Open a folder to sweep in, a new one or that of an earlier sweep of the same experiment.
+
+    Raises SpecError where it holds another sweep, or another process sweeps in it.
+    """
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        lock = RunLock.take(path)
+    except BlockingIOError as error:
+        raise SpecError(f"{path}: another process sweeps in this folder; wait for it, or choose --folder") from error
+    except OSError as error:
+        raise SpecError(f"{path}: cannot be written ({error.strerror}); choose another --folder") from error
+    try:
+        if not (path / "sweep.json").exists():
+            return SweepFolder(path, base, [], {}, base.identity(), lock)
+        found = read_folder(path)
+        # The saved identity, not that of found.base: a recipe or model file may have changed since.
+        if found.identity != base.identity():
+            raise SpecError(
+                f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "
+                "or remove it"
+            )
+        _end_torn_line(path / "trials.jsonl")
+        return SweepFolder(path, base, found.rows, found.records, found.identity, lock)
+    except SpecError:
+        lock.release()
+        raise
+
+
+def read_folder(path: Path) -> SweepFolder:
+    """Read a sweep's folder without locking it. Raises SpecError."""
+    try:
+        found = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
+        rows = [(number, point) for number, point in found["rows"]]
+        base, identity = base_from_json(found["base"]), found["identity"]
+    except FileNotFoundError as error:
+        raise SpecError(f"{path}: no sweep there; expected a folder that gossip sweep made") from error
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise SpecError(f"{path}/sweep.json: cannot be read ({cause(error)})") from error
+    return SweepFolder(path, base, rows, _read_records(path / "trials.jsonl"), identity)
+
+
+def _read_records(path: Path) -> dict[str, Record]:
+    """The records by their trials' keys. Incomplete lines, of a process killed while it wrote, are skipped."""
+    records = {}
+    for line in path.read_bytes().splitlines() if path.exists() else []:
+        try:
+            record = parse_json(line)
+            records[key_of(record["point"], record["seed"])] = record
+        except (ValueError, KeyError, TypeError):
+            continue
+    return records
+
+
+def _end_torn_line(path: Path) -> None:
+    """End an incomplete last line, so that the next record gets a line of its own. Raises SpecError."""
+    try:
+        if path.exists() and (content := path.read_bytes()) and not content.endswith(b"\n"):
+            with path.open("ab") as file:
+                file.write(b"\n")
+    except OSError as error:
+        raise SpecError(f"{path}: cannot be written ({error.strerror}); make room") from error

@@ -1,0 +1,100 @@
+"""Worker processes that train trials in parallel, one core each.
+
+Knows processes and messages; decides nothing. Workers end with this process (process/attached.py).
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.sweep.trials import Trial
+from gossip.errors import GossipError
+from gossip.observe import strict_json
+from gossip.process.attached import AttachedProcesses, tell
+from gossip.process.processes import last_lines
+
+
+@dataclass(slots=True, eq=False)
+class _Worker:
+    process: subprocess.Popen[bytes]
+    log: Path
+    trial: Trial | None = None
+
+    def send(self, message: dict[str, Any]) -> None:
+        tell(self.process, strict_json(message).encode())
+
+
+@dataclass(slots=True)
+class Pool:
+    """Up to `size` workers, started when they are needed. shared: the first message to each of them."""
+
+    shared: dict[str, Any]
+    size: int
+    logs: Path  # the folder for the workers' standard error
+    _started: int = 0
+    _workers: dict[str, _Worker] = field(default_factory=dict)
+    _processes: AttachedProcesses = field(default_factory=AttachedProcesses)
+
+    @property
+    def has_room(self) -> bool:
+        return len(self.busy) < self.size
+
+    @property
+    def busy(self) -> list[Trial]:
+        return [worker.trial for worker in self._workers.values() if worker.trial is not None]
+
+    def start(self, trial: Trial) -> None:
+        """Have a worker train a trial. Call it only while `has_room`."""
+        worker = next((one for one in self._workers.values() if one.trial is None), None) or self._add()
+        worker.trial = trial
+        worker.send({"number": trial.number, "point": trial.point, "seed": trial.seed})
+
+    def give_up(self, trial: Trial) -> None:
+        """Stop a trial before its next step. Nothing happens if it has ended."""
+        for worker in self._workers.values():
+            if worker.trial == trial:
+                worker.send({"give_up": trial.key})
+
+    def read(self, timeout_s: float) -> Iterator[tuple[Trial, dict[str, Any]]]:
+        """(trial, message) for each message from the workers. Waits timeout_s at most.
+
+        A trial whose worker process has ended gives {"end": "failed", ...}.
+        """
+        for name, line in self._processes.read(timeout_s):
+            worker = self._workers[name]
+            trial = worker.trial
+            if line is None:
+                del self._workers[name]
+                if trial is None:
+                    continue
+                words = [f"its process ended with status {worker.process.returncode}", *last_lines(worker.log)[-1:]]
+                message = {"key": trial.key, "end": "failed", "why": ": ".join(words)}
+            else:
+                message = json.loads(line)
+            assert trial is not None and message["key"] == trial.key
+            if "end" in message:
+                worker.trial = None
+            yield trial, message
+
+    def close(self) -> None:
+        """Kill all workers."""
+        self._processes.kill()
+        self._workers.clear()
+
+    def _add(self) -> _Worker:
+        name = f"worker-{self._started}"
+        log = self.logs / f"{name}.log"
+        self._started += 1
+        try:
+            process = self._processes.start(name, [sys.executable, "-m", "gossip", "sweep", "worker"], log, threads=1)
+        except OSError as error:
+            raise GossipError(f"{log}: cannot start a worker ({error.strerror})") from error
+        worker = self._workers[name] = _Worker(process, log)
+        worker.send(self.shared)
+        return worker

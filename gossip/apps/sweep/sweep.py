@@ -1,0 +1,120 @@
+"""Runs a sweep: gives waiting trials to free worker processes, and saves each result as soon as the trial ends."""
+
+from __future__ import annotations
+
+import signal
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossip.apps.sweep.early_stopping import EVALUATIONS, why_give_up
+from gossip.apps.sweep.folder import SweepFolder
+from gossip.apps.sweep.pool import Pool
+from gossip.apps.sweep.ranking import Progress, Row, progress_of, ranking
+from gossip.apps.sweep.trials import Trial
+from gossip.process.processes import on_signals
+
+LOOK_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it to stop
+
+
+@dataclass(slots=True)
+class Sweep:
+    """A sweep and its progress.
+
+    trials: all trials in order; those with a record in the folder are not trained again. on_change: called after every
+    change, with the sweep and the trial that has ended, or None; it draws the table.
+    """
+
+    folder: SweepFolder
+    rows: list[tuple[int, dict[str, Any]]]
+    trials: list[Trial]
+    pool: Pool
+    stop_early: bool = False
+    on_change: Callable[[Sweep, Progress | None], None] = lambda sweep, trial: None
+    stopped_by: int = 0  # the number of the signal that stopped it
+    _progress: dict[str, Progress] = field(default_factory=dict)  # by key, of trials that have begun
+    _waiting: deque[Trial] = field(default_factory=deque)
+
+    def __post_init__(self) -> None:
+        for trial in self.trials:
+            record = self.folder.records.get(trial.key)
+            if record is None:
+                self._waiting.append(trial)
+            else:
+                self._progress[trial.key] = progress_of(record)
+
+    @property
+    def ended(self) -> int:
+        """The number of trials that have ended."""
+        return len(self.trials) - len(self._waiting) - len(self.pool.busy)
+
+    @property
+    def is_whole(self) -> bool:
+        return all(trial.key in self.folder.records for trial in self.trials)
+
+    def running(self) -> list[Progress]:
+        """The trials that are being trained."""
+        return [self._progress[trial.key] for trial in self.pool.busy]
+
+    def standings(self) -> list[Row]:
+        return ranking(self.rows, list(self._progress.values()))  # a copy: the table is drawn by another thread
+
+    def run(self) -> None:
+        """Train all trials, or stop on SIGINT or SIGTERM. Trials that have not ended by then start again next time."""
+        with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
+            try:
+                while (self._waiting or self.pool.busy) and not self.stopped_by:
+                    while self._waiting and self.pool.has_room:
+                        self._begin(self._waiting.popleft())
+                    for trial, message in self.pool.read(LOOK_EVERY_S):
+                        self._on_message(trial, message)
+            finally:
+                for trial in self.pool.busy:  # interrupted trials are not saved
+                    del self._progress[trial.key]
+                    self._waiting.appendleft(trial)
+                self.pool.close()
+
+    def _begin(self, trial: Trial) -> None:
+        self._progress[trial.key] = Progress(trial.number, trial.point, trial.seed)
+        self.pool.start(trial)
+        self.on_change(self, None)
+
+    def _on_message(self, trial: Trial, message: dict[str, Any]) -> None:
+        progress = self._progress[trial.key]
+        if "end" in message:
+            self._end(progress, message)
+            return
+        progress.accuracies.append(message["accuracy"])
+        progress.loss, progress.samples = message["loss"], message["samples"]
+        if self.stop_early and not progress.why:
+            progress.why = why_give_up(progress.accuracies, self._others(trial))
+            if progress.why:
+                self.pool.give_up(trial)
+        self.on_change(self, None)
+
+    def _others(self, trial: Trial) -> Iterator[list[float]]:
+        """Accuracies of the trials with other values.
+
+        A trial that was stopped early counts with its last accuracy from then on. Otherwise only good trials would be
+        left for comparison, and each trial would have to beat half of those.
+        """
+        for other in self._progress.values():
+            if other.point != trial.point:
+                yield other.accuracies + (other.accuracies[-1:] * EVALUATIONS if other.state == "stopped" else [])
+
+    def _end(self, progress: Progress, message: dict[str, Any]) -> None:
+        progress.state = message["end"]
+        if progress.state == "diverged":
+            first = f"; first in {message['broke_at']}" if message["broke_at"] else ""
+            progress.why = f"the loss was not finite after {message['samples']:,} samples{first}"
+        elif progress.state != "stopped":
+            progress.why = message.get("why", "")
+        progress.samples = message.get("samples", progress.samples)
+        progress.seconds = message.get("seconds", 0.0)
+        if progress.state != "failed":  # failed trials are tried again next time
+            self.folder.add(progress.record())
+        self.on_change(self, progress)
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self.stopped_by = number

@@ -1,0 +1,142 @@
+"""Trains one trial: one node alone, evaluated on validation samples that are split off the training data.
+
+The test set is not used. Settings chosen by their test accuracy would no longer have an independent test.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.apps.sweep.early_stopping import EVALUATIONS
+from gossip.data.sample import Sample
+from gossip.data.store import Dataset
+from gossip.models.interface import Evaluation
+from gossip.spec import Experiment
+from gossip.training.building import lone_trainer
+from gossip.training.trainer import Trainer
+
+# Size of the validation part: a share of the training data, up to a maximum. With 10,000 samples, a difference of a
+# tenth of a percentage point is 10 samples.
+VALIDATION_SHARE, VALIDATION_MAX = 0.1, 10_000
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Split:
+    """The training data, split for validation.
+
+    dataset: has the validation samples in place of the test set. rest: indices of the samples to train on, int64.
+    """
+
+    dataset: Dataset
+    rest: NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True)
+class TrialEvaluation:
+    """One evaluation of a trial on the validation samples: on all of them in the last evaluation, else on a part."""
+
+    accuracy: float
+    loss: float
+    samples: int  # trained on so far
+    is_last: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """How a trial ended. end: "finished", "stopped" or "diverged".
+
+    broke_at: the first layer whose values were not finite; "" where that is unknown.
+    """
+
+    end: str
+    samples: int
+    seconds: float
+    broke_at: str
+
+
+def validation_size(experiment: Experiment) -> int:
+    """The number of training samples set aside for validation."""
+    recipe = experiment.recipe
+    size = min(VALIDATION_MAX, round(VALIDATION_SHARE * recipe.train_samples))
+    return max(size, len(recipe.classes))
+
+
+def split(experiment: Experiment, dataset: Dataset) -> Split:
+    """Set aside the validation samples, stratified by class.
+
+    The choice depends on the experiment's seed only, so it is the same for all trials of a sweep.
+    """
+    labels = dataset.train_labels
+    part = Sample(count=validation_size(experiment))
+    held_out = part.take(labels, len(experiment.recipe.classes), experiment.seed)
+    rest = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
+    images = np.ascontiguousarray(dataset.train_images[held_out])
+    return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), rest)
+
+
+def samples_to_learn(experiment: Experiment) -> int:
+    """The number of different samples a trial trains on: data.sample, applied to the rest. Raises SpecError."""
+    available = experiment.recipe.train_samples - validation_size(experiment)
+    return experiment.sample.size(available, len(experiment.recipe.classes))
+
+
+def budget(experiment: Experiment, as_written: Experiment) -> int:
+    """The number of samples a trial trains on in all: as many epochs as the experiment file asks for.
+
+    experiment: the trial's. as_written: the file's own: its train.samples was chosen for its data.sample.
+    """
+    recipe = as_written.recipe
+    written_for = as_written.sample.size(recipe.train_samples, len(recipe.classes))
+    return max(1, round(experiment.train.samples * samples_to_learn(experiment) / written_for))
+
+
+def indices_to_learn(experiment: Experiment, found: Split, seed: int) -> NDArray[np.int64]:
+    """The indices of a trial's training samples, int64[m]. seed: for data.sample; the same for all trials."""
+    labels = found.dataset.train_labels[found.rest]
+    return found.rest[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
+
+
+def trainer_of(experiment: Experiment, found: Split, seed: int) -> Trainer:
+    """The trainer of a trial. seed: as for `indices_to_learn`."""
+    return lone_trainer(experiment, found.dataset, indices_to_learn(experiment, found, seed))
+
+
+def run_trial(
+    trainer: Trainer, samples: int, on_evaluation: Callable[[TrialEvaluation], Any], is_stopped: Callable[[], bool]
+) -> Outcome:
+    """Train on `samples` samples in all; the learning rate's schedule ends with them.
+
+    on_evaluation: called after each evaluation. is_stopped: checked before every step; true stops the trial.
+    """
+    began = time.monotonic()
+    evaluated = 0
+
+    def outcome(end: str) -> Outcome:
+        return Outcome(end, trainer.samples, round(time.monotonic() - began, 3), trainer.broke_at)
+
+    while trainer.samples < samples:
+        if is_stopped():
+            return outcome("stopped")
+        trainer.progress = trainer.samples / samples
+        if not math.isfinite(trainer.step()):
+            return outcome("diverged")
+        if trainer.samples * EVALUATIONS >= (evaluated + 1) * samples:
+            evaluated = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
+            evaluation = _evaluate(trainer, evaluated == EVALUATIONS)
+            if not math.isfinite(evaluation.loss):
+                return outcome("diverged")
+            on_evaluation(evaluation)
+    return outcome("finished")
+
+
+def _evaluate(trainer: Trainer, is_last: bool) -> TrialEvaluation:
+    parts = list(trainer.evaluate_in_slices()) if is_last else [trainer.look()]
+    found = Evaluation.of_all(parts)
+    return TrialEvaluation(found.accuracy, found.loss, trainer.samples, is_last)

@@ -1,0 +1,104 @@
+"""Prepares a sweep: makes and checks every trial's experiment, and identifies sweeps with comparable trials."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gossip.apps.sweep.space import Point
+from gossip.apps.sweep.trial import budget, samples_to_learn
+from gossip.errors import SpecError
+from gossip.spec import Experiment, parse
+from gossip.util.text import parse_toml
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """What all trials of a sweep share: the text of the experiment file, and the changes by the command's options."""
+
+    text: str
+    path: Path  # names the file in errors; paths in the file are relative to its folder
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    samples: int = 0  # samples that each trial trains on; 0: as many epochs as the file asks for
+    first: Mapping[str, Any] = field(default_factory=dict)  # the first point: the file may be incomplete without one
+
+    def experiment(self, point: Mapping[str, Any], seed: int | None = None) -> Experiment:
+        """The experiment with a point's values. Raises SpecError."""
+        seeded = {} if seed is None else {"seed": seed}
+        return parse(self.text, self.path, {**self.changes, **point, **seeded})
+
+    def shared(self) -> Experiment:
+        """The first point's experiment. Its name, seed, data and classes are those of every trial."""
+        return self.experiment(self.first)
+
+    def budget_of(self, experiment: Experiment) -> int:
+        """The number of samples a trial trains on in all."""
+        return self.samples or budget(experiment, self._as_written())
+
+    def _as_written(self) -> Experiment:
+        """The experiment with the file's own data.sample, for which its train.samples was chosen."""
+        return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
+
+    def identity(self) -> str:
+        """A hash, 16 hex digits, that is equal for sweeps whose trials are comparable.
+
+        It covers the experiment, its data and the options, but neither the points nor the file's comments.
+        """
+        shared = self.shared()
+        files = [msgspec.to_builtins(shared.recipe), "model.init" not in self.first and shared.model.init_sha256]
+        same = [parse_toml(self.text), dict(self.changes), self.samples, files]
+        return hashlib.sha256(json.dumps(same, sort_keys=True, default=str).encode()).hexdigest()[:16]
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "text": self.text,
+            "path": str(self.path.absolute()),
+            "changes": dict(self.changes),
+            "samples": self.samples,
+            "first": dict(self.first),
+        }
+
+
+def base_from_json(found: Mapping[str, Any]) -> Base:
+    return Base(found["text"], Path(found["path"]), found["changes"], found["samples"], found["first"])
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One training. number: that of its row, from 1; trials that differ only in their seed share a row."""
+
+    number: int
+    point: Point
+    seed: int
+
+    @property
+    def key(self) -> str:
+        """Identifies the trial in the sweep's folder: the same whenever the command runs."""
+        return key_of(self.point, self.seed)
+
+
+def key_of(point: Mapping[str, Any], seed: int) -> str:
+    return json.dumps([point, seed], sort_keys=True)
+
+
+def check_points(base: Base, points: list[Point]) -> None:
+    """Check every point's experiment before any training. Raises SpecError."""
+    for point in points:
+        experiment = base.experiment(point)
+        try:
+            samples_to_learn(experiment)
+        except SpecError as error:
+            raise SpecError(
+                f"{base.path}: data.sample = {experiment.data.sample!r}, less validation: {error}"
+            ) from error
+
+
+def trials_of(rows: list[tuple[int, Point]], first_seed: int, seeds: int) -> list[Trial]:
+    """All trials in order: every row with the first seed, then with the next, so that each row soon has a result."""
+    return [Trial(number, point, (first_seed + k) % 2**32) for k in range(seeds) for number, point in rows]

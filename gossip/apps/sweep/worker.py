@@ -1,0 +1,94 @@
+"""The program of a worker process: trains one trial after the other on one core. `pool.py` is its other end.
+
+It reads JSON lines from standard input: first what all trials share, then one line per trial, and {"give_up": key} to
+stop the current one. It writes one line per evaluation, and one when a trial ends. When standard input ends, the
+process ends at once, because it has nothing to save.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import sys
+import threading
+import traceback
+from typing import Any, BinaryIO
+
+from gossip.apps.sweep.trial import Split, TrialEvaluation, run_trial, split, trainer_of
+from gossip.apps.sweep.trials import Base, Trial, base_from_json
+from gossip.data.store import load_dataset
+from gossip.errors import GossipError
+from gossip.kernels.denormals import flush_denormals
+from gossip.observe import strict_json
+
+
+def serve() -> None:
+    """Train trials until standard input ends."""
+    try:
+        _serve()
+    except Exception:
+        traceback.print_exc()
+        sys.stderr.flush()
+        os._exit(1)  # an ordinary exit would abort, because a thread still reads standard input, and hide the error
+
+
+def _serve() -> None:
+    lines: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+    stopped: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
+    threading.Thread(target=_read, args=(sys.stdin.buffer, lines, stopped), daemon=True).start()
+    flush_denormals()
+    shared = lines.get()
+    base = base_from_json(shared["base"])
+    experiment = base.shared()
+    found: Split | None = None
+    while True:
+        job = lines.get()
+        trial = Trial(job["number"], job["point"], job["seed"])
+        try:
+            found = found or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
+            _train(base, trial, found, stopped)
+        except GossipError as error:
+            _say({"key": trial.key, "end": "failed", "why": str(error)})
+
+
+def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
+    experiment = base.experiment(trial.point, trial.seed)
+
+    def on_evaluation(evaluation: TrialEvaluation) -> None:
+        _say(
+            {
+                "key": trial.key,
+                "accuracy": evaluation.accuracy,
+                "loss": evaluation.loss,
+                "samples": evaluation.samples,
+                "is_last": evaluation.is_last,
+            }
+        )
+
+    trainer = trainer_of(experiment, found, base.shared().seed)
+    outcome = run_trial(trainer, base.budget_of(experiment), on_evaluation, lambda: trial.key in stopped)
+    _say(
+        {
+            "key": trial.key,
+            "end": outcome.end,
+            "samples": outcome.samples,
+            "seconds": outcome.seconds,
+            "broke_at": outcome.broke_at,
+        }
+    )
+
+
+def _say(message: dict[str, Any]) -> None:
+    sys.stdout.write(strict_json(message) + "\n")
+    sys.stdout.flush()
+
+
+def _read(stream: BinaryIO, lines: queue.SimpleQueue[dict[str, Any]], stopped: list[str]) -> None:
+    for line in stream:
+        message = json.loads(line)
+        if "give_up" in message:
+            stopped.append(message["give_up"])
+        else:
+            lines.put(message)
+    os._exit(0)

@@ -1,0 +1,67 @@
+"""What a guest has to know of the machine and its line: battery, metered connections, and how full the line is.
+
+Each question is one function, which reads files or asks a bus. None is an answer, too: it cannot be known here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from gossip.apps.volunteer.dbus import Ask, get
+
+NETWORK_MANAGER = "org.freedesktop.NetworkManager"
+METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
+# In our own line, before each packet leaves. A node keeps its own queue at a quarter of that, so others fill the line.
+FULL_S = 0.5
+# Reports in a row, one a second. One late answer of a busy peer shows in three (VOTES_S in queueing_delay.py).
+FULL_REPORTS = 5
+
+
+def on_battery(root: Path) -> bool | None:
+    """Whether the machine runs on its battery. root: where sys is mounted."""
+    folder = root / "sys/class/power_supply"
+    if not folder.is_dir():
+        return None
+    supplies = [
+        {name: _word(path / name) for name in ("type", "scope", "online", "status")} for path in folder.iterdir()
+    ]
+    own = [supply for supply in supplies if supply["scope"] != "Device"]  # that of a mouse says nothing
+    if any(supply["type"] != "Battery" and supply["online"] == "1" for supply in own):
+        return False
+    return any(supply["type"] == "Battery" and supply["status"] == "Discharging" for supply in own)
+
+
+def is_metered(ask: Ask) -> bool | None:
+    """Whether the connection costs by the byte, such as a phone's. ask: the system's bus."""
+    try:
+        return METERED.get(get(ask, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
+    except OSError:
+        return None
+
+
+def is_full(queues_s: Sequence[float]) -> bool:
+    """Whether others need all of our line. queues_s: its queueing delay in a node's last FULL_REPORTS reports."""
+    return len(queues_s) >= FULL_REPORTS and min(queues_s) >= FULL_S
+
+
+def bytes_of_all(root: Path) -> int:
+    """What all programs of this machine have sent and received since it started, as its network devices count it."""
+    total = 0
+    for line in _text(root / "proc/net/dev").splitlines()[2:]:
+        name, _, counters = line.partition(":")
+        if name.strip() != "lo":
+            received, sent = (int(counters.split()[column]) for column in (0, 8))
+            total += received + sent
+    return total
+
+
+def _word(path: Path) -> str:
+    return _text(path).strip()
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,91 @@
+"""When a person last used this machine: by what was typed, never by how busy the processor is.
+
+Each question is one function: seconds since the last input, or None where its source cannot tell. Desktops know about
+keyboard and mouse, but none of these sources is there on every machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from gossip.apps.volunteer.dbus import Ask, get
+from gossip.apps.volunteer.wayland import IdleNotice, displays
+from gossip.apps.volunteer.x11 import since_x_input
+
+IDLE_AFTER_S = 300.0  # without input: as long as desktops wait before they turn off the screen
+LOGIND = "org.freedesktop.login1"
+MUTTER = "org.gnome.Mutter.IdleMonitor"
+IN_USE = 0.0
+
+
+def since_typing(root: Path, now: float) -> float | None:
+    """At a terminal, ssh included. now: unix seconds.
+
+    The kernel notes when a program has last read from a terminal: at once after 8 s of silence, then every 8 s
+    (tty_update_time in drivers/tty/tty_io.c).
+    """
+    times = []
+    for pattern in ("pts/[0-9]*", "tty[1-9]*"):
+        for terminal in (root / "dev").glob(pattern):
+            with contextlib.suppress(OSError):  # closed meanwhile
+                times.append(terminal.stat().st_atime)
+    return max(0.0, now - max(times)) if times else None
+
+
+def since_gnome_input(ask: Ask) -> float | None:
+    """Under GNOME, with X and with Wayland. ask: the user's bus."""
+    try:
+        return float(ask(MUTTER, "/org/gnome/Mutter/IdleMonitor/Core", f"{MUTTER}.GetIdletime")) / 1000
+    except OSError:
+        return None
+
+
+def since_idle_hint(ask: Ask, now: float) -> float | None:
+    """On all desktops of this machine that tell logind when nobody is there. ask: the system's bus. now: unix seconds.
+
+    A desktop that has never said so says nothing: some never do.
+    """
+    found = []
+    with contextlib.suppress(OSError):
+        for _, _, _, _, path in ask(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager.ListSessions"):
+            with contextlib.suppress(OSError):  # the session has ended
+                kind, is_idle, since_us = (
+                    get(ask, LOGIND, path, f"{LOGIND}.Session", name) for name in ("Type", "IdleHint", "IdleSinceHint")
+                )
+                if kind in ("x11", "wayland", "mir") and since_us:
+                    # It has called itself idle only after some minutes without input.
+                    found.append(now - since_us / 1e6 + IDLE_AFTER_S if is_idle else IN_USE)
+    return min(found, default=None)
+
+
+class Presence:
+    """Asks all of them, and goes by the latest input."""
+
+    def __init__(self, root: Path, runtime: Path, system: Ask, session: Ask) -> None:
+        """root: where dev and tmp are. runtime: the user's folder of sockets. system, session: the two buses."""
+        self._root, self._runtime, self._system, self._session = root, runtime, system, session
+        self._notice = IdleNotice(runtime, IDLE_AFTER_S)
+        self.sees_desktop = False  # whether anybody has told of a keyboard and a mouse
+
+    def since_input(self, now: float) -> float | None:
+        """Seconds; None where nothing here can tell. now: unix seconds."""
+        desktop = self._since_desktop_input(now)
+        self.sees_desktop = desktop is not None
+        known = [each for each in (since_typing(self._root, now), desktop) if each is not None]
+        return min(known, default=None)
+
+    def _since_desktop_input(self, now: float) -> float | None:
+        """By the most exact source that answers: the hint comes last, since a desktop may forget to take it back."""
+        sources: tuple[Callable[[], float | None], ...] = (
+            lambda: since_gnome_input(self._session),
+            self._notice.since_input,
+            self._since_x_input,
+            lambda: since_idle_hint(self._system, now),
+        )
+        return next((found for source in sources if (found := source()) is not None), None)
+
+    def _since_x_input(self) -> float | None:
+        """Not under Wayland: the X server there sees only what is typed into X programs."""
+        return None if displays(self._runtime) else since_x_input(self._root / "tmp/.X11-unix")

@@ -1,0 +1,82 @@
+"""What somebody who lends a machine has asked for: read from options, and kept for the service that --install makes."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from gossip.apps.volunteer.hours import hours_of
+from gossip.apps.volunteer.pause_policy import Wishes
+from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
+from gossip.errors import SpecError
+from gossip.observe import strict_json, write_atomically
+from gossip.spec.addresses import ENDPOINT_EXPECTED, is_listenable
+from gossip.spec.units import SHARE_EXPECTED, share_of
+
+
+def state_folder() -> Path:
+    """Where volunteering keeps its runs, its counts and its settings."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip", "volunteer")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The options as they were typed; "" for those that were not."""
+
+    address: str
+    key: str = ""
+    when: str = ""
+    cpu: str = ""
+    traffic: str = ""
+    hours: str = ""
+    listen: str = ""
+    priority: str = ""
+
+    def wishes(self) -> Wishes:
+        """Raises SpecError, which names the option."""
+        name = ""
+        try:
+            name = "--cpu"
+            share = share_of(self.cpu) if self.cpu else 1.0
+            if not share:
+                raise SpecError(f"{self.cpu!r}: expected {SHARE_EXPECTED}, and more than 0")
+            name = "--traffic"
+            traffic = cap_of(self.traffic) if self.traffic else None
+            if traffic is not None and traffic.bytes < CAP_MIN:
+                raise SpecError(f"{self.traffic!r}: joining alone can take more; expected {CAP_MIN / 1e6:g}MB at least")
+            name = "--listen"
+            if self.listen and not is_listenable(self.listen):
+                raise SpecError(f'{self.listen!r}: expected "none" or {ENDPOINT_EXPECTED}')
+            name = "--hours"
+            hours = hours_of(self.hours) if self.hours else None
+        except SpecError as error:
+            raise SpecError(f"{name} {error}") from error
+        return Wishes(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
+
+    def keep(self, folder: Path) -> None:
+        """For its owner only: a ticket is a password. Raises SpecError."""
+        path = _file(folder)
+        try:
+            write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
+        except OSError as error:
+            raise SpecError(f"{path}: cannot be written ({error.strerror}); make room there") from error
+
+
+def kept_settings(folder: Path) -> Settings:
+    """Those that `keep` has written. Raises SpecError."""
+    try:
+        return Settings(**json.loads(_file(folder).read_text(encoding="utf-8")))
+    except FileNotFoundError as error:
+        raise SpecError("expected the address of a directory of trainings, https://..., or a ticket") from error
+    except (OSError, ValueError, TypeError) as error:
+        raise SpecError(f"{_file(folder)}: cannot be read; repeat gossip volunteer ADDRESS --install") from error
+
+
+def forget_settings(folder: Path) -> None:
+    _file(folder).unlink(missing_ok=True)
+
+
+def _file(folder: Path) -> Path:
+    return folder / "settings.json"

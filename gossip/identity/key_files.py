@@ -1,0 +1,56 @@
+"""Writes and reads key files: one line with a head that names the kind of key, and 32 bytes in hex.
+
+Only the file's owner may be able to read it.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from gossip.errors import NetworkError
+from gossip.util.text import decode
+
+SECRET_BYTES = 32
+BYTES_MAX = 1024  # read from a file: enough even for one that was sent by mail, in UTF-16
+
+
+def create_secret(path: Path, head: str, secret: bytes) -> None:
+    """Write a new file, mode 0600. Raises FileExistsError, and NetworkError where it cannot be made."""
+    try:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        raise
+    except OSError as error:
+        raise NetworkError(
+            f"{path}: cannot create the key file ({error.strerror}); choose a folder you can write"
+        ) from error
+    with os.fdopen(fd, "w", encoding="ascii") as file:
+        file.write(f"{head}{secret.hex()}\n")
+
+
+def read_secret(path: Path, head: str, expected: str) -> bytes:
+    """The 32 bytes of a file made with this head. Raises NetworkError, one sentence.
+
+    expected: the end of the error message: what the file should be, and what to do if it is not.
+    """
+    try:
+        mode = path.stat().st_mode
+        text = _letters_and_digits(decode(path.read_bytes()[:BYTES_MAX]))
+        secret = bytes.fromhex(text.removeprefix(_letters_and_digits(head)))
+    except OSError as error:
+        raise NetworkError(
+            f"{path}: cannot read the key file ({error.strerror}); give its owner read access"
+        ) from error
+    except ValueError:
+        secret, text = b"", ""
+    if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(head)):
+        raise NetworkError(f"{path}: not {expected}")
+    if mode & 0o077:
+        raise NetworkError(f"{path}: other users can read this secret key; run: chmod 600 {path}")
+    return secret
+
+
+def _letters_and_digits(text: str) -> str:
+    """Letters and digits only, in lower case: drops line breaks, quotation marks and what else mail programs add."""
+    return "".join(filter(str.isalnum, text)).lower()

@@ -1,0 +1,111 @@
+"""The owner's key pair (Ed25519), and what is signed with it: commands, and entries in directories of trainings.
+
+The spec holds the public key. The holder of the private key can pause, resume and stop the run, and change its learning
+rate and length, on all nodes and from anywhere. Every node checks the signature by itself. No node needs the private
+key, so it can be kept offline.
+This module knows keys and bytes, not where files lie, and no network.
+"""
+
+from __future__ import annotations
+
+import secrets
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from gossip.errors import NetworkError
+from gossip.identity.key_files import create_secret, read_secret
+from gossip.protocol.interface.messages import SIGNATURE_BYTES, Command, SwarmKey
+
+_HEAD = "gossip owner key 1: "
+_PREFIX = b"gossip command 1\0"
+_ENTRY_PREFIX = b"gossip directory entry 1\0"  # no signature of an entry may serve for a command
+_FRAME = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmName:
+    """The swarm that a command is for. The spec's hash is not enough: an owner may run one experiment twice."""
+
+    spec_hash: bytes  # 8 bytes
+    swarm_id: bytes  # 8 bytes
+
+
+class OwnerKey:
+    """The owner's private key."""
+
+    def __init__(self, secret: bytes) -> None:
+        """secret: 32 bytes."""
+        self.secret = secret
+        self._key = Ed25519PrivateKey.from_private_bytes(secret)
+
+    @classmethod
+    def new(cls) -> OwnerKey:
+        return cls(secrets.token_bytes(32))
+
+    @property
+    def public(self) -> str:
+        """The public key for the spec's `owner`, as 64 hex digits."""
+        return self._key.public_key().public_bytes_raw().hex()
+
+    def save(self, path: Path) -> None:
+        """Write the key to a new file that only its owner can read. Raises NetworkError."""
+        try:
+            create_secret(path, _HEAD, self.secret)
+        except FileExistsError as error:
+            raise NetworkError(f"{path}: exists already; choose another name, a key is never overwritten") from error
+
+    def command(self, swarm: SwarmName, sequence: int, name: str, value: str = "") -> Command:
+        return Command(sequence, name, value, self._key.sign(signed_bytes(swarm, sequence, name, value)))
+
+    def swarm_key(self, swarm: SwarmName, sequence: int, key: bytes) -> SwarmKey:
+        """The swarm's new secret key, for its members. sequence: of the ban that it comes with."""
+        unsigned = SwarmKey(sequence, key, bytes(SIGNATURE_BYTES)).as_command()
+        return SwarmKey(sequence, key, self.command(swarm, sequence, unsigned.name, unsigned.value).signature)
+
+    def sign_entry(self, content: bytes) -> bytes:
+        """The signature of an entry in a directory of trainings."""
+        return self._key.sign(_ENTRY_PREFIX + content)
+
+
+def load_owner_key(path: Path) -> OwnerKey:
+    """Raises NetworkError, one sentence."""
+    return OwnerKey(read_secret(path, _HEAD, "a gossip owner key file; gossip owner-key FILE makes one"))
+
+
+def signed_bytes(swarm: SwarmName, sequence: int, name: str, value: str) -> bytes:
+    """The bytes that are signed. Lengths come first, so that no two commands have the same bytes."""
+    frame = _FRAME.pack(swarm.spec_hash, swarm.swarm_id, sequence, len(name), len(value))
+    return _PREFIX + frame + name.encode("ascii") + value.encode("ascii")
+
+
+def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:
+    """The check that every node makes: did the owner sign this command for this swarm? Takes about 60 us.
+
+    owner: the public key in the spec, 64 hex digits; "" for a swarm without an owner, where no command is accepted.
+    """
+    if not owner:
+        return lambda command: False
+    key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(owner))
+
+    def is_owners(command: Command) -> bool:
+        try:
+            key.verify(command.signature, signed_bytes(swarm, command.sequence, command.name, command.value))
+        except InvalidSignature:
+            return False
+        return True
+
+    return is_owners
+
+
+def is_signed_entry(owner: str, content: bytes, signature: bytes) -> bool:
+    """Whether an entry in a directory was signed with this owner's key. owner: the public key, 64 hex digits."""
+    try:
+        Ed25519PublicKey.from_public_bytes(bytes.fromhex(owner)).verify(signature, _ENTRY_PREFIX + content)
+    except (InvalidSignature, ValueError):
+        return False
+    return True

@@ -1,0 +1,96 @@
+"""Finds the member that a run folder is of, so that a loop that is started again goes on in the same swarm.
+
+A notebook's cell that runs again, or a script after a restart, is the same member: others find it where it was, and the
+tickets that name it stay good. Its folder holds its keys and the members that it knew, but no model.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+
+from gossip.errors import GossipError, SpecError
+from gossip.identity.owner import load_owner_key
+from gossip.live.find_swarm import RUNS
+from gossip.live.node_folder import NodeOptions
+from gossip.loop.saved_member import SavedMember
+from gossip.net.security import load_keys
+from gossip.net.tickets import parse_ticket
+from gossip.observe import read_events
+from gossip.runs import RunFolder, RunLock
+from gossip.runs.swarmfile import read_swarm_file
+from gossip.spec import Experiment
+
+
+def member_before(wishes: NodeOptions, experiment: Experiment) -> tuple[SavedMember, RunLock] | None:
+    """The member of an unfinished run of this model, with the lock on its folder; None where a new run is to begin.
+
+    It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Looks into the
+    folder that the wishes name, or else into all of runs/. Raises GossipError.
+    """
+    if wishes.fresh:
+        return None
+    swarm_id = parse_ticket(wishes.ticket).swarm_id.hex() if wishes.ticket else ""
+    running = None
+    for folder in _folders(wishes.run_dir):
+        try:
+            if not _fits(folder, experiment, swarm_id):
+                continue
+            lock = RunLock.take(folder)
+        except BlockingIOError:
+            running = running or folder
+            continue
+        except (GossipError, OSError):  # another run, which is damaged or somebody else's
+            continue
+        try:
+            return _member_of(folder), lock
+        except BaseException:
+            lock.release()
+            raise
+    if wishes.run_dir is not None and (wishes.run_dir / "run.json").exists():
+        what = "another member trains here now" if running else "holds a run that is over, or of another model or swarm"
+        raise SpecError(f"{wishes.run_dir}: {what}; choose another folder, or remove it")
+    if running is not None and not swarm_id:
+        warnings.warn(
+            f"{running} trains the same already, and this begins a swarm of its own; to train together, join with the "
+            f"ticket that `gossip ticket {running}` prints",
+            stacklevel=2,
+        )
+    return None
+
+
+def _folders(wanted: Path | None) -> Iterator[Path]:
+    """Where a run may be, the newest first."""
+    if wanted is not None:
+        yield wanted
+        return
+    found = [file.parent for file in RUNS.glob("*/swarm.json")]
+    yield from sorted(found, key=lambda folder: (folder / "swarm.json").stat().st_mtime, reverse=True)
+
+
+def _fits(folder: Path, experiment: Experiment, swarm_id: str) -> bool:
+    swarm, run = read_swarm_file(folder), RunFolder(folder)
+    if swarm is None or not run.node_key.exists() or run.is_finished:
+        return False
+    own = run.experiment()
+    if swarm_id:
+        return swarm.swarm_id == swarm_id and own.model.torch == experiment.model.torch
+    return own.hash == experiment.owned_by(own.owner).hash
+
+
+def _member_of(folder: Path) -> SavedMember:
+    run, swarm = RunFolder(folder), read_swarm_file(folder)
+    assert swarm is not None
+    told = read_events(run.events, names=("status",), with_older=False) if run.events.exists() else ()
+    listened = str(run.notes().get("node", {}).get("listen", ""))
+    return SavedMember(
+        node_key=load_keys(run.node_key).secret.hex(),
+        owner_key=load_owner_key(run.owner_key).secret.hex() if run.owner_key.exists() else "",
+        swarm=swarm,
+        experiment=run.experiment().canonical().decode(),
+        steps=max((int(event.get("step", 0)) for event in told), default=0),
+        notes={},
+        folder=str(folder.absolute()),
+        port=int(listened.rpartition(":")[2] or 0),
+    )

@@ -1,0 +1,1 @@
+"""What an exchange does to a model: the mixer, the replica, and the policy that decides how far to follow a peer."""

@@ -1,0 +1,473 @@
+"""The trainer's part of an exchange: which blocks to offer, how to answer, how to apply an answer.
+
+Knows blocks of 256 parameters, which of them are in flight (offered, but not answered yet), and the range of each: how
+far apart two nodes may be and still read each other's values. kernels/exchange.py explains the codes, checks, symbols
+and levels that make up an offer and its answer. Does not know exchange ids, clocks or bytes; a peer is only a key.
+
+The training thread alone calls it, and passes x each time. The caller must apply an answer at most once per exchange: a
+displacement is not idempotent.
+
+Momentum may be averaged too, by looser rules. Each side moves towards what the other had when it sent its message, so
+the pair's sum is kept on average only. Momentum that never arrives does not have to be made up for. Nodes that train
+with Adam average its second moments in the same place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from gossip.codec.answer import Answer, decode_answer, encode_answer
+from gossip.codec.fragment import Fragment, fragment_span
+from gossip.codec.momentum import Momentum
+from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, encode_offer, offer_blocks_max
+from gossip.errors import InvariantError
+from gossip.kernels import absmax, exchange, ranges
+from gossip.kernels import momentum as momentum_kernels
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.kernels.ranges import RANGE_FIRST, RANGES
+from gossip.mixing.drift import DriftCorrection
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.heterogeneity import SteadyPull, displacement
+from gossip.mixing.peer_stats import Move
+from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.trust import Trust
+from gossip.mixing.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks, quantised
+
+# Added to a block's score for each exchange since it was last mixed, so that of blocks with equal drift (all 0 in the
+# last rounds of a run) the oldest is offered first. It is far below the drift of any block that moved.
+AGE_SCORE = np.float32(1e-30)
+
+COUNTERS = (
+    "range_median", "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
+    "momentum_mixed", "draws", "failed_share", "relative_distance",
+)  # fmt: skip
+
+# Blocks whose drift is measured for one offer: 4 million parameters, which takes some 2 ms. In a larger model the rest
+# keep their last measured drift: measuring all of 125 million parameters kept the trainer waiting for a whole step.
+SURVEYED_MAX = 16_384
+
+# Weight of the newest exchange in a recent average: about the last 20 count.
+RECENT_RATE = 0.05
+
+
+Averaged = np.ndarray | SecondMoments | None  # what exchanges average beside x
+
+
+@dataclass(frozen=True, slots=True)
+class MixStatistics:
+    """How one exchange changed our x."""
+
+    blocks: int  # in the offer
+    failed: int  # of these, blocks that were not mixed, for whatever reason
+    refused: int  # of the failed, blocks whose range was more than 8 times the responder's
+    displacement_rms: float  # over the coordinates of mixed blocks
+    relative_distance: float  # |peer - own| / |own| on mixed blocks; after an offer of ours, from the answer's levels
+    momentum_mixed: int = 0  # blocks whose momentum was averaged too
+    taken: tuple[int, ...] = ()  # blocks that no peer could read: replaced by this peer's
+
+
+@dataclass(frozen=True, slots=True)
+class MixerStatistics:
+    """Totals since the start. What is called recent is an average of about the last 20 exchanges."""
+
+    offers: int
+    answers: int  # to offers of peers
+    applied: int  # answers of peers to our offers
+    blocks_mixed: int
+    blocks_failed: int
+    blocks_refused: int
+    momentum_mixed: int  # blocks
+    blocks_in_flight: int
+    failed_share_recent: float
+    relative_distance_recent: float  # from offers of peers only: these hold the peer's values, an answer does not
+    range_median: float
+
+
+class Mixer:
+    """Exchange state of one x: 4 bytes per parameter and a few per block, however many peers there are.
+
+    ref: float32[dim], x right after each block was last mixed. ranges: float32[blocks], 0 where a block never moved.
+    A checkpoint keeps `arrays` and `counters`. It does not keep which blocks are in flight: after a restart no answer
+    to an earlier offer is applied.
+    """
+
+    def __init__(self, x: np.ndarray, seed: int = 0, frozen: Frozen | None = None) -> None:
+        """x: float32[dim], dim a multiple of BLOCK, zeros in the padding. Raises InvariantError.
+
+        seed: 0 to 2**64 - 1, for the random rounding of momentum. frozen: parameters that exchanges must not change.
+        """
+        if x.dtype != np.float32 or x.ndim != 1 or x.size % BLOCK or not 0 < x.size <= MODEL_BLOCKS_MAX * BLOCK:
+            raise InvariantError(f"a mixer for {x.dtype}{x.shape}: expected float32[n * {BLOCK}]")
+        self.n_blocks = x.size // BLOCK
+        self.ref = x.copy()
+        self.frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
+        self.ranges = np.zeros(self.n_blocks, np.float32)
+        self._draws = 0  # how often momentum was quantised: each time takes a new key
+        self._seed = np.uint64(seed)
+        self._in_flight = np.zeros(self.n_blocks, np.int32)
+        self._mixed_in = np.zeros(self.n_blocks, np.int32)  # count of exchanges when the block was last mixed
+        self._drift = np.zeros(self.n_blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
+        self._every_block = np.arange(self.n_blocks, dtype=np.int32)
+        self._surveyed = 0  # blocks measured since `_survey` last began with the first
+        self.unreadable = UnreadableBlocks(self.n_blocks)
+        self.variances = RunningVariances([])  # of batch normalisations
+        self.trust: Trust | None = None  # None: every peer is followed
+        self._draw = np.random.default_rng(seed)  # of the coordinates that are left of a move
+        self.pull: SteadyPull | None = None  # of a node that cannot know otherwise whether data are alike
+        self.correction: DriftCorrection | None = None  # of one whose data are not
+        self.importance: np.ndarray | None = None  # float32[blocks], positive: weights of their drifts in an offer
+        self._range_median = 0.0  # 0: not yet known
+        self._offers = self._answers = self._applied = 0
+        self._blocks_mixed = self._blocks_failed = self._blocks_refused = self._momentum_mixed = 0
+        self._failed_share = self._relative_distance = 0.0
+
+    def offer(
+        self, x: np.ndarray, fraction: float, skip_in_flight: bool, momentum: Averaged = None, bits: int = 4
+    ) -> Offer | None:
+        """Offer the blocks that drifted most since they were last mixed, and mark them as in flight.
+
+        Returns None if no block can be offered: each is in flight, frozen or not finite.
+        fraction: share of the blocks that are not frozen, 0 < fraction <= 1; at most offer_blocks_max blocks are taken.
+        momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8.
+        skip_in_flight: leave out blocks whose answer is awaited. Otherwise the same difference is halved several times,
+        and swarms diverge at a round trip of two exchange periods. Leaving them out costs nothing below one period, and
+        at most 0.45 point of accuracy up to two (analysis/exchange_convergence.py).
+        """
+        self._survey(x)
+        # At least 0: a checkpoint writes a large array some exchanges later than their count.
+        ages = np.maximum(self._exchanges() - self._mixed_in, 0)
+        drift = self._drift if self.importance is None else self._drift * self.importance
+        score = drift + AGE_SCORE * ages.astype(np.float32)
+        is_open = (self._drift >= 0.0) & ~self.frozen.blocks
+        if skip_in_flight:
+            is_open &= self._in_flight == 0
+        candidates = np.flatnonzero(is_open)
+        unreadable = self.unreadable.blocks()
+        score[unreadable] = np.inf
+        wanted = int(np.ceil(fraction * self.frozen.exchanged / BLOCK))
+        count = min(candidates.size, wanted, offer_blocks_max(bits, momentum is not None))
+        if count == 0:
+            return None
+        if count < candidates.size:
+            candidates = candidates[_highest(score[candidates], count)]
+        blocks = self._finite(x, candidates.astype(np.int32))
+        if (count := blocks.size) == 0:
+            return None
+        codes, checks = np.empty(count, np.uint8), np.empty(count, np.uint16)
+        symbols = np.empty(count * BLOCK, np.uint8)
+        exchange.encode(x, self.ranges, bits, blocks, codes, checks, symbols)
+        if unreadable.size:
+            codes[np.isin(blocks, unreadable)] = ASKS_FOR_VALUES
+        self._in_flight[blocks] += 1
+        self._offers += 1
+        return Offer(blocks, codes, checks, symbols, self._quantised_momentum(momentum, blocks), bits)
+
+    def respond(
+        self,
+        x: np.ndarray,
+        offer: Offer,
+        momentum: Averaged = None,
+        unmoved: np.ndarray | None = None,
+        peer: bytes = b"?",
+    ) -> tuple[Answer, MixStatistics]:
+        """Move x half way to a peer's offer, in place, and return the answer that moves the peer by the same amount.
+
+        momentum: float32[dim]. If the offer brings momentum, that is averaged into ours, and the answer returns ours as
+        it was before.
+        unmoved: bool[blocks in the offer], true for blocks that neither side may move; None if all may move.
+        A block of our own that is in flight is answered like any other: if it were refused, some would starve.
+        """
+        if self._range_median == 0.0:
+            self._survey(x)
+        n, ranges_before = offer.blocks.size, self.ranges[offer.blocks]
+        levels = np.empty(n * BLOCK, np.int8)
+        codes, failed = np.empty(n, np.uint8), np.empty(n, np.bool_)
+        with self.frozen.held(x, self.ref), self.variances.widened(x):
+            sums = exchange.answer(
+                x, self.ref, self.ranges, self._range_median, offer.bits,
+                offer.blocks, offer.range_codes, offer.checks, offer.symbols,
+                np.zeros(n, np.bool_) if unmoved is None else unmoved, levels, codes, failed,
+            )  # fmt: skip
+            by = displacement(offer.range_codes, offer.bits, 1)
+            share = self._follow(x, _move(peer, offer.blocks, levels, by, sums[-1]), ranges_before)
+        self._answers += 1
+        self._on_moved(offer.blocks, by, levels, failed)
+        own, momentum_mixed = None, 0
+        if offer.momentum is not None and momentum is not None and share == 1.0 and not failed.all():
+            mixed = offer.blocks[~failed]
+            own = self._quantised_momentum(momentum, mixed)
+            momentum_mixed = self._mix_momentum(momentum, mixed, offer.momentum.only(~failed))
+        self.unreadable.on_read_by(offer.blocks[~failed], peer)
+        copies = self.unreadable.copies(x, offer)
+        statistics = self._record(offer.blocks, failed, momentum_mixed, *sums)
+        if statistics.failed < statistics.blocks and share == 1.0:
+            self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
+        return Answer(codes, failed, levels, own, copies, offer.bits), statistics
+
+    def apply(
+        self,
+        x: np.ndarray,
+        offered: Offered,
+        answer: Answer,
+        momentum: Averaged = None,
+        *,
+        peer: bytes = b"?",
+        was_given_up: bool = False,
+    ) -> MixStatistics:
+        """Move x by our half of an exchange that we began, in place; to be called once, however late the answer is.
+
+        peer: key of the node that answered. If several peers cannot read a block, the next offer asks for theirs.
+        momentum: float32[dim], averaged with the answer's unless `was_given_up`: a late answer may be of any age, while
+        momentum forgets within ten steps, and unlike a displacement it need not be applied.
+        was_given_up: `give_up` has already freed the blocks. Raises InvariantError if offer and answer do not belong
+        together; `decode_answer` has made sure that they do.
+        """
+        blocks, range_codes = offered.blocks, offered.range_codes
+        if not blocks.size == answer.failed.size == answer.levels.size // BLOCK:
+            raise InvariantError(f"an answer for {answer.failed.size} blocks to an offer of {blocks.size}")
+        if not was_given_up:
+            self.give_up(blocks)
+        ranges_before, levels = self.ranges[blocks], answer.levels.copy()
+        with self.frozen.held(x, self.ref), self.variances.widened(x):
+            sums = exchange.apply(
+                x, self.ref, self.ranges, self._range_median or RANGE_FIRST, offered.bits,
+                blocks, range_codes, levels, answer.range_codes, answer.failed,
+            )  # fmt: skip
+            by = displacement(range_codes, offered.bits, -1)
+            share = self._follow(x, _move(peer, blocks, levels, by, sums[-1]), ranges_before)
+        self._applied += 1
+        self._on_moved(blocks, by, levels, answer.failed)
+        asked, taken, failed = range_codes == ASKS_FOR_VALUES, np.zeros(0, np.int64), answer.failed.copy()
+        if answer.copies is not None and share == 1.0:
+            with self.frozen.held(x, self.ref):
+                taken = self.unreadable.take(x, self.ref, self.ranges, blocks, answer, np.flatnonzero(asked))
+            failed[taken] = False
+        self.unreadable.on_failed(blocks[failed & ~asked], peer)
+        self.unreadable.on_read_by(blocks[~failed], peer)
+        self.unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
+        momentum_mixed = 0
+        if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
+            momentum_mixed = self._mix_momentum(momentum, blocks[~answer.failed], answer.momentum)
+        statistics = self._record(blocks, failed, momentum_mixed, sums[0] - taken.size, *sums[1:])
+        return replace(statistics, taken=tuple(blocks[taken].tolist()))
+
+    def _follow(self, x: np.ndarray, move: Move, ranges: np.ndarray) -> float:
+        """A peer has moved x: take back what it is not trusted with. Returns the share of its move that is left.
+
+        The move's levels become those that are left. ranges: of its blocks before.
+        """
+        if self.trust is None:
+            return 1.0
+        share, levels, blocks = self.trust.share_of(move), move.levels, move.blocks
+        has_moved = move.length > 0.0
+        if share < 1.0:
+            move.take_from(x, self.ref)
+            levels *= self._draw.random(levels.shape, np.float32) < share * share  # some coordinates move in full
+            move.add_to(x, self.ref)
+            has_moved = bool(levels.any())
+        self.variances.widen(x)
+        if has_moved and not self.trust.accepts(move, x, self.ref):
+            levels[:] = share = 0
+        if share < 1.0:  # else the next move could be so much longer
+            self.ranges[blocks] = ranges + np.float32(share) * (self.ranges[blocks] - ranges)
+        return share
+
+    def _on_moved(self, blocks: np.ndarray, by: np.ndarray, levels: np.ndarray, failed: np.ndarray) -> None:
+        for learner in (self.pull, self.correction):
+            if learner is not None:
+                learner.on_moved(blocks, by, levels, failed)
+
+    def give_up(self, blocks: np.ndarray) -> None:
+        """Stop waiting for an answer about these blocks. Raises InvariantError if one is not in flight."""
+        if (self._in_flight[blocks] <= 0).any():
+            raise InvariantError("giving up blocks that are not in flight")
+        self._in_flight[blocks] -= 1
+
+    def fragment(self, x: np.ndarray, momentum: np.ndarray | None, index: int) -> Fragment | None:
+        """Fragment `index` of our state, for a joining node; None if a number in it is above MAGNITUDE_MAX or NaN.
+
+        May be called while another thread trains x: some numbers are then a step older than others.
+        momentum: float32[dim]; None is sent as zeros. Raises IndexError for an index beyond the last fragment.
+        """
+        first, count = fragment_span(self.n_blocks, index)
+        part = slice(first * BLOCK, (first + count) * BLOCK)
+        codes = np.empty(count, np.uint8)
+        ranges.range_codes(self.ranges[first : first + count], codes)
+        x_peaks, x_levels = quantised(x[part].copy())
+        momentum_peaks, momentum_levels = quantised(
+            np.zeros_like(x[part]) if momentum is None else momentum[part].copy()
+        )
+        if not (x_peaks.max() <= MAGNITUDE_MAX and momentum_peaks.max() <= MAGNITUDE_MAX):
+            return None
+        return Fragment(first, codes, x_peaks, x_levels, momentum_peaks, momentum_levels)
+
+    def load_fragment(self, x: np.ndarray, momentum: np.ndarray | None, fragment: Fragment) -> None:
+        """Replace blocks by a donor's, in place: x, ref, ranges, and momentum unless it is None."""
+        part = slice(fragment.first * BLOCK, (fragment.first + fragment.count) * BLOCK)
+        absmax.dequantise(fragment.x_peaks, fragment.x_levels, x[part])
+        if momentum is not None:
+            absmax.dequantise(fragment.momentum_peaks, fragment.momentum_levels, momentum[part])
+        self.ref[part] = x[part]
+        codes = fragment.range_codes
+        self.ranges[fragment.first : fragment.first + fragment.count] = np.where(codes > 0, RANGES[codes], 0.0)
+        self.unreadable.on_read(slice(fragment.first, fragment.first + fragment.count))
+        self._range_median, self._surveyed = 0.0, 0
+
+    # -- What a checkpoint keeps -----------------------------------------------------------------------
+
+    def arrays(self) -> dict[str, np.ndarray]:
+        """The arrays themselves, not copies."""
+        return {"ref": self.ref, "ranges": self.ranges, "mixed_at": self._mixed_in}
+
+    def counters(self) -> dict[str, float]:
+        """The plain numbers, by name."""
+        return {name: getattr(self, f"_{name}") for name in COUNTERS}
+
+    def restore_counters(self, counters: Mapping[str, float]) -> None:
+        """Continue from a checkpoint's counters. The caller restores the arrays."""
+        for name in COUNTERS:
+            setattr(self, f"_{name}", counters[name])
+
+    @property
+    def relative_distance(self) -> float:
+        """Between peers' models and ours, an average of about the last 20 offers."""
+        return self._relative_distance
+
+    def statistics(self) -> MixerStatistics:
+        return MixerStatistics(
+            offers=self._offers,
+            answers=self._answers,
+            applied=self._applied,
+            blocks_mixed=self._blocks_mixed,
+            blocks_failed=self._blocks_failed,
+            blocks_refused=self._blocks_refused,
+            momentum_mixed=self._momentum_mixed,
+            blocks_in_flight=int(np.count_nonzero(self._in_flight)),
+            failed_share_recent=self._failed_share,
+            relative_distance_recent=self._relative_distance,
+            range_median=self._range_median,
+        )
+
+    def _survey(self, x: np.ndarray) -> None:
+        """Measure drifts, raise ranges to their floors, and find the median range of the blocks that ever moved.
+
+        The first call measures all blocks. Later ones measure the next SURVEYED_MAX, and renew the median each time
+        they have come to the last block.
+        """
+        due = self._every_block
+        if self._range_median > 0.0:
+            due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
+        exchange.measure(x, self.ref, self.ranges, self._drift, due)
+        self._surveyed = (self._surveyed + due.size) % self.n_blocks
+        if self._surveyed:
+            return
+        known = self.ranges[self.ranges > 0.0]
+        middle = known.size // 2
+        self._range_median = float(np.partition(known, middle)[middle]) if known.size else RANGE_FIRST
+
+    def _finite(self, x: np.ndarray, blocks: np.ndarray) -> np.ndarray:
+        """The chosen blocks that are finite now: the survey may have measured them some offers ago."""
+        if self.n_blocks <= SURVEYED_MAX:
+            return blocks
+        exchange.measure(x, self.ref, self.ranges, self._drift, blocks)
+        return blocks[self._drift[blocks] >= 0.0]
+
+    def _quantised_momentum(self, momentum: Averaged, blocks: np.ndarray) -> Momentum | None:
+        if momentum is None:
+            return None
+        codes = np.empty(blocks.size, np.uint8)
+        signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
+        self._draws += 1
+        key = momentum_kernels.key_of(self._seed, np.uint64(self._draws))
+        if isinstance(momentum, SecondMoments):
+            return momentum.quantised(blocks, key)
+        momentum_kernels.quantise(momentum, blocks, np.uint64(key), codes, signs, outer)
+        return Momentum(int(key), codes, signs, outer)
+
+    @staticmethod
+    def _mix_momentum(momentum: np.ndarray | SecondMoments, blocks: np.ndarray, given: Momentum) -> int:
+        if isinstance(momentum, SecondMoments):
+            return momentum.mix(blocks, given)
+        return int(momentum_kernels.mix(momentum, blocks, np.uint64(given.key), given.codes, given.signs, given.outer))
+
+    def _record(
+        self,
+        blocks: np.ndarray,
+        failed: np.ndarray,
+        momentum_mixed: int,
+        failures: int,
+        refusals: int,
+        gap_squares: float,
+        squares: float,
+        moved_squares: float,
+    ) -> MixStatistics:
+        mixed = blocks[~failed]
+        self._mixed_in[mixed], self._drift[mixed] = self._exchanges(), 0.0
+        self._blocks_mixed += blocks.size - failures
+        self._blocks_failed += failures
+        self._blocks_refused += refusals
+        self._momentum_mixed += momentum_mixed
+        self._failed_share += _rate(self._exchanges()) * (failures / blocks.size - self._failed_share)
+        coordinates = max(1, blocks.size - failures) * BLOCK
+        return MixStatistics(
+            blocks=blocks.size,
+            failed=failures,
+            refused=refusals,
+            displacement_rms=(moved_squares / coordinates) ** 0.5,
+            relative_distance=(gap_squares / squares) ** 0.5 if squares > 0.0 else 0.0,
+            momentum_mixed=momentum_mixed,
+        )
+
+    def _exchanges(self) -> int:
+        return self._answers + self._applied
+
+
+def warm_up() -> None:
+    """Compile every kernel of an exchange, or load it from the cache: two equal models of one block exchange."""
+    x, y = np.ones((2, BLOCK), np.float32)
+    i, j = Mixer(x), Mixer(y)
+    momentum = np.ones(BLOCK, np.float32)
+    trust = Trust()
+    trust.on_slope(x, 1.0)
+    trust.share_of(_move(b"", np.zeros(1, np.int32), np.ones(BLOCK, np.int8), np.ones(1, np.float32), 1.0))
+    for averaged in (momentum, SecondMoments(momentum)):
+        offer = i.offer(x, 1.0, skip_in_flight=True, momentum=averaged)
+        assert offer is not None
+        answer, _ = j.respond(y, decode_offer(encode_offer(offer, 1).body, 1), averaged)
+        i.apply(x, offer.offered, decode_answer(encode_answer(answer).body, offer.offered), averaged)
+    fragment = i.fragment(x, x, 0)
+    assert fragment is not None
+    j.load_fragment(y, y, fragment)
+
+
+def _move(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray, squares: float) -> Move:
+    """levels: int8[n * BLOCK], not copied. squares: the sum of the squares of what the move has added."""
+    return Move(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
+
+
+def _highest(score: np.ndarray, count: int) -> np.ndarray:
+    """Indices of the `count` highest scores, ascending. score: float32, not negative, more than `count`.
+
+    Partitioning half a million scores takes 15 to 30 ms. Counting their highest 16 bits takes 7: these order like the
+    numbers themselves, except among those within 1 % of each other. Up to SURVEYED_MAX scores are partitioned, so that
+    simulations keep their results.
+    """
+    if score.size <= SURVEYED_MAX:
+        rest = score.size - count
+        return np.sort(np.argpartition(score, rest)[rest:])
+    keys = score.view(np.int32) >> 16
+    from_above = np.cumsum(np.bincount(keys)[::-1])
+    least = from_above.size - 1 - int(np.searchsorted(from_above, count))
+    is_taken = keys > least
+    is_taken[np.flatnonzero(keys == least)[: count - np.count_nonzero(is_taken)]] = True
+    return np.flatnonzero(is_taken)
+
+
+def _rate(count: int) -> float:
+    """Weight of the count-th value in a recent average: that of a plain mean at first, later RECENT_RATE."""
+    return max(RECENT_RATE, 1.0 / count)

@@ -1,0 +1,278 @@
+"""One node's copy of the parameters, and its side of every exchange.
+
+Remembers what each open exchange offered. Does not know the model, the data, sockets or clocks. Between two calls the
+owner may train x in place. Only one thread changes a Replica, so nothing here locks; others may call `offered` and
+`fragment`, which just read.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.codec.answer import Answer
+from gossip.codec.fragment import Fragment, fragment_count, fragment_span
+from gossip.codec.offer import Offer, Offered
+from gossip.errors import InvariantError
+from gossip.kernels import absmax
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.mixer import Mixer, MixStatistics
+from gossip.mixing.second_moments import SecondMoments
+from gossip.protocol.interface.events import DonorLoss, DonorsCompared
+
+Vector = NDArray[np.float32]
+
+
+class OptimizerState(Protocol):
+    """An optimizer's state, as far as exchanges and joining nodes need it. Its arrays are as long as x."""
+
+    updates: int  # steps since the arrays were all 0
+
+    @property
+    def arrays(self) -> dict[str, Vector]: ...
+    @property
+    def momentum(self) -> Vector | None:
+        """The state that joining nodes are given; None if this optimizer has none."""
+
+    @property
+    def has_second_moments(self) -> bool: ...
+    @property
+    def second_moments(self) -> SecondMoments | None:
+        """Adam's, which exchanges may average, but joining nodes are not given; None before the first step."""
+
+    def on_foreign_x(self) -> None:
+        """Part of x was loaded from another node: reset the state that it does not send."""
+
+
+class Replica:
+    """x: float32[n * BLOCK], the parameters, padded with zeros to whole blocks. Changed in place, never replaced."""
+
+    def __init__(
+        self, x: Vector, optimizer: OptimizerState, frozen: Frozen, *, seed: int, shares_momentum: bool
+    ) -> None:
+        """seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it."""
+        self.x, self.frozen = x, frozen
+        self.mixer = Mixer(x, seed, frozen)
+        self._optimizer, self.shares_momentum = optimizer, shares_momentum
+        # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
+        self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
+        # Our arrays, counters and optimizer steps, while a newer state is loaded over them.
+        self._own_state: tuple[dict[str, NDArray[Any]], dict[str, float], int] | None = None
+        self._offered: dict[int, Offered] = {}  # by exchange id, until the answer is applied
+        self._given_up: set[int] = set()  # ids in `_offered` whose answer is late
+
+    @property
+    def fragments(self) -> int:
+        """How many fragments make up the state."""
+        return fragment_count(self.mixer.n_blocks)
+
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        """The arrays that a checkpoint keeps, by name: not copies."""
+        return {"x": self.x, **self._optimizer.arrays, **self.mixer.arrays()}
+
+    def is_finite(self) -> bool:
+        """Whether x is finite, by one dot product instead of a test of every element."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return math.isfinite(float(np.dot(self.x, self.x)))
+
+    # -- Exchanging ----------------------------------------------------------------------------------
+
+    def offer(
+        self, exchange_id: int, fraction: float, skip_in_flight: bool, with_momentum: bool = False, bits: int = 4
+    ) -> Offer | None:
+        """Offer the blocks that moved most, see `Mixer.offer`; None if none can be."""
+        momentum = self._shared_momentum if with_momentum else None
+        offer = self.mixer.offer(self.x, fraction, skip_in_flight, momentum, bits)
+        if offer is not None:
+            self._offered[exchange_id] = offer.offered
+        return offer
+
+    @property
+    def has_second_moments(self) -> bool:
+        """Whether exchanges may average Adam's second moments, once there are some."""
+        return self._optimizer.has_second_moments
+
+    @property
+    def _shared_momentum(self) -> Vector | SecondMoments | None:
+        """Momentum or second moments that exchanges may read and average; None if they may not."""
+        return self._optimizer.momentum if self.shares_momentum else self._optimizer.second_moments
+
+    def offered(self, exchange_id: int) -> Offered:
+        """What that exchange offered. Raises InvariantError if it is not open."""
+        if exchange_id not in self._offered:
+            raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
+        return self._offered[exchange_id]
+
+    def respond(
+        self, offer: Offer, crossing: Iterable[int] = (), with_momentum: bool = True, peer: bytes = b"?"
+    ) -> tuple[Answer, MixStatistics]:
+        """Move x half way to the blocks that a peer offers. The answer moves the peer by the other half.
+
+        Momentum is averaged if the offer brings it, and with_momentum. crossing: ids of our own offers to this peer
+        that met its offer on the way. Blocks in them stay as they are on both sides: the answers to our offers will
+        move them.
+        """
+        awaited = [self._offered[number].blocks for number in crossing if number in self._offered]
+        unmoved = np.isin(offer.blocks, np.concatenate(awaited)) if awaited else None
+        return self.mixer.respond(self.x, offer, self._shared_momentum if with_momentum else None, unmoved, peer)
+
+    def apply(self, exchange_id: int, answer: Answer, peer: bytes = b"?") -> MixStatistics:
+        """Move x by our half of an exchange we began with `peer`. Raises InvariantError if that was done before."""
+        offered, was_given_up = self.offered(exchange_id), exchange_id in self._given_up
+        del self._offered[exchange_id]
+        self._given_up.discard(exchange_id)
+        done = self.mixer.apply(self.x, offered, answer, self._shared_momentum, peer=peer, was_given_up=was_given_up)
+        for block in done.taken:  # the peer's values replaced ours: the optimizer's state would drive them away again
+            for array in self._optimizer.arrays.values():
+                array[block * BLOCK : (block + 1) * BLOCK] = 0.0
+        return done
+
+    def give_up(self, exchange_id: int) -> None:
+        """Free the blocks of an offer whose answer is late. The answer can still be applied."""
+        if exchange_id in self._offered and exchange_id not in self._given_up:
+            self._given_up.add(exchange_id)
+            self.mixer.give_up(self._offered[exchange_id].blocks)
+
+    def forget(self, exchange_id: int) -> None:
+        """Close an exchange whose answer will never be applied."""
+        self.give_up(exchange_id)
+        self._offered.pop(exchange_id, None)
+        self._given_up.discard(exchange_id)
+
+    # -- Sending the state to joining nodes, and loading one -------------------------------------------
+
+    def fragment(self, index: int) -> Fragment | None:
+        """Fragment `index` of our state, for a joining node; None if it holds a number that is not finite."""
+        return self.mixer.fragment(self.x, self._optimizer.momentum, index)
+
+    def begin_loading(self) -> None:
+        """Get ready to load a newer state over ours. Ours is kept until the new one is complete and trusted."""
+        copies = {name: array.copy() for name, array in self.arrays().items()}
+        self._partial, self._own_state = (
+            PartialState(self.mixer.n_blocks),
+            (copies, self.mixer.counters(), self._optimizer.updates),
+        )
+
+    def load_fragment(self, index: int, peer: bytes, fragment: Fragment, keep: bool) -> None:
+        """Write a donor's part of the state to x. keep: also keep a copy, to compare with another donor's."""
+        if self._partial is None:
+            return  # it was under way when loading ended
+        self._load(fragment)
+        self._partial.note(index, peer, fragment, keep)
+
+    def end_loading(self, is_whole: bool) -> None:
+        """Load no more fragments. is_whole: the state is complete and trusted; otherwise the one before is restored."""
+        if not is_whole and self._own_state is not None:
+            copies, counters, updates = self._own_state
+            for name, array in self.arrays().items():
+                np.copyto(array, copies[name])
+            self.mixer.restore_counters(counters)
+            self._optimizer.updates = updates
+        self._partial = self._own_state = None
+
+    def compare_donors(
+        self,
+        donors: tuple[bytes, ...],
+        loss_of: Callable[[Vector], float],
+        start: Callable[[], Vector],
+        scratch: Vector,
+    ) -> DonorsCompared:
+        """The loaded state's loss with and without what each of these donors gave. Fragments of others are forgotten.
+
+        Where two donors gave a fragment, x has the better donor's afterwards.
+        loss_of: the loss on held-out samples of a vector like x. start: returns the model's initial parameters.
+        scratch: float32, as long as x; overwritten.
+        """
+        partial = self._partial
+        if partial is None:
+            raise InvariantError("donors are compared while no fragments are taken")
+        partial.keep_only(donors)
+        self._load(*(fragment for peer in donors for fragment in partial.audited_of(peer)))
+        untrained = self.mixer.ref  # borrowed to save memory: before training it equals x, as it does again below
+        _write(start(), untrained)
+        losses = []
+        for peer in donors:
+            scratch[:] = self.x
+            partial.write_with(peer, scratch)
+            loss = loss_of(scratch)
+            scratch[:] = self.x
+            partial.write_without(peer, scratch, untrained)
+            losses.append(DonorLoss(peer, loss, loss_of(scratch)))
+        loss_untrained = loss_of(untrained)
+        self.mixer.ref[:] = self.x
+        best = min(losses, key=lambda entry: entry.loss if math.isfinite(entry.loss) else math.inf)
+        self._load(*partial.audited_of(best.peer))
+        return DonorsCompared(tuple(losses), loss_untrained)
+
+    def _load(self, *fragments: Fragment) -> None:
+        self._optimizer.on_foreign_x()
+        for fragment in fragments:
+            self.mixer.load_fragment(self.x, self._optimizer.momentum, fragment)
+
+
+def _write(source: Vector, target: Vector) -> None:
+    """Copy `source` to the beginning of `target`. The padding behind it stays."""
+    target[: source.size] = source
+
+
+class PartialState:
+    """A joining node's state while it arrives: remembers which donor sent which fragment, to take one's part out again.
+
+    Fragments are written to x as they arrive. Only audited fragments, which two donors send, are also kept beside x, a
+    copy for each donor. That takes audited x donors x at most 133,600 bytes: 534 kB for two of each.
+    """
+
+    def __init__(self, n_blocks: int) -> None:
+        self._n_blocks = n_blocks
+        self._donor_of: dict[int, bytes] = {}  # donors of the fragments that are not audited
+        self._audited: dict[int, dict[bytes, Fragment]] = {}
+
+    def note(self, index: int, peer: bytes, fragment: Fragment, keep: bool) -> None:
+        """`peer`'s fragment has been written to x. keep: it is audited, so keep a copy."""
+        if keep:
+            self._audited.setdefault(index, {})[peer] = fragment
+        else:
+            self._donor_of[index] = peer
+
+    def keep_only(self, donors: Iterable[bytes]) -> None:
+        """Forget the fragments of all other donors. They are still in x, and have to be loaded again."""
+        donors = tuple(donors)
+        self._donor_of = {index: peer for index, peer in self._donor_of.items() if peer in donors}
+        for index, copies in self._audited.items():
+            self._audited[index] = {peer: fragment for peer, fragment in copies.items() if peer in donors}
+
+    def audited_of(self, peer: bytes) -> list[Fragment]:
+        """`peer`'s copies of audited fragments."""
+        return [copies[peer] for copies in self._audited.values() if peer in copies]
+
+    def write_with(self, peer: bytes, x: NDArray[np.float32]) -> None:
+        """Write `peer`'s copies of audited fragments to x, float32[padded], a copy of the state."""
+        for fragment in self.audited_of(peer):
+            _write_fragment(fragment, x)
+
+    def write_without(self, peer: bytes, x: NDArray[np.float32], untrained: NDArray[np.float32]) -> None:
+        """Replace in x what `peer` gave: by another donor's copy if there is one, else by the untrained model's."""
+        for index, copies in self._audited.items():
+            others = [fragment for donor, fragment in copies.items() if donor != peer]
+            if others:
+                _write_fragment(others[0], x)
+            elif copies:
+                self._copy(index, untrained, x)
+        for index, donor in self._donor_of.items():
+            if donor == peer:
+                self._copy(index, untrained, x)
+
+    def _copy(self, index: int, source: NDArray[np.float32], x: NDArray[np.float32]) -> None:
+        first, count = fragment_span(self._n_blocks, index)
+        part = slice(first * BLOCK, (first + count) * BLOCK)
+        x[part] = source[part]
+
+
+def _write_fragment(fragment: Fragment, x: NDArray[np.float32]) -> None:
+    part = slice(fragment.first * BLOCK, (fragment.first + fragment.count) * BLOCK)
+    absmax.dequantise(fragment.x_peaks, fragment.x_levels, x[part])

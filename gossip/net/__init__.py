@@ -1,0 +1,1 @@
+"""Links between nodes: ZeroMQ sockets, security, tickets, and the encoding of messages."""

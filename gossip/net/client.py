@@ -1,0 +1,291 @@
+"""Connects to a swarm without joining it: asks for the member list, and sends the owner's commands.
+
+A client announces no status of its own. So no member counts it, exchanges with it, or suspects it when it is gone. It
+knows what the members it is linked with know, and dials further ones where that is not enough.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from gossip import spec
+from gossip.errors import NetworkError, PeerError
+from gossip.identity.owner import SwarmName, verifier
+from gossip.net import wire
+from gossip.net.ledger import Ledger
+from gossip.net.security import FixedKeys, KeyPair, Permit
+from gossip.net.tickets import swarm_id
+from gossip.net.transport import LINKS_DIALED_MAX, ZmqTransport
+from gossip.protocol.interface.messages import Command, Members, MembersRequest, Message, State, SwarmKey, Update
+from gossip.protocol.interface.wire_events import (
+    DIAL_PATIENCE_S,
+    FramesReceived,
+    LinkDown,
+    LinkRefused,
+    LinkUp,
+    WireEvent,
+)
+from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
+
+WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome
+ANSWER_TIMEOUT_S = 3.0
+ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
+DIALS_AT_ONCE = 4  # dials to members that have not confirmed a command; each tells of its neighbours too
+MEMBERS_MAX = 4_096
+ADDRESSES_SHOWN = 3  # per reason, in an error message
+
+Door = tuple[str, bytes]  # a member to dial: HOST:PORT or several with commas, public key
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """What a peer told us about a member."""
+
+    update: Update
+    told_by: bytes  # the peer's public key
+    at: float  # when it arrived: seconds, monotonic
+
+    @property
+    def is_alive(self) -> bool:
+        return self.update.state <= State.SUSPECT
+
+    @property
+    def is_first_hand(self) -> bool:
+        return self.told_by == self.update.key
+
+
+class SwarmClient:
+    """One connection to a swarm. Use it as a context manager: leaving it closes the links."""
+
+    def __init__(self, permit: Permit, doors: Iterable[Door], swarm: bytes = b"") -> None:
+        """doors: the members to dial, best first. swarm: the swarm's id; b"" where it follows from its key.
+
+        Raises NetworkError, one sentence, where none lets us in.
+        """
+        self.members: dict[bytes, Seen] = {}
+        self.registers: dict[str, Command] = {}  # the owner's latest command for each, its signature verified
+        self._listed_at = 0.0  # when the last member list came
+        self._linked: dict[bytes, None] = {}
+        self._dialed_at: dict[bytes, float] = {}  # when each member was dialed
+        self._swarm_id = swarm
+        self._key = b""  # the swarm's secret one, once a member has let us in
+        self._command: Command | None = None  # is sent over every new link
+        self._new_key: SwarmKey | None = None  # likewise, but only to `_entitled`
+        self._entitled: list[bytes] = []  # members that were there before the ban: others may have come with old keys
+        self._transport = ZmqTransport(KeyPair.new(), Ledger())
+        self._transport.use_permit(permit)
+        try:
+            self._connect(list(doors)[:LINKS_DIALED_MAX])
+        except BaseException:
+            self._transport.close()
+            raise
+
+    def __enter__(self) -> SwarmClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._transport.close()
+
+    # -- Queries and commands ------------------------------------------------------------------------
+
+    @property
+    def is_linked(self) -> bool:
+        """Is any member connected?"""
+        return bool(self._linked)
+
+    @property
+    def banned(self) -> list[str]:
+        """Keys that the owner has banned, in hex."""
+        return [command.value for command in self.registers.values() if command.name == BAN]
+
+    def living(self) -> list[Seen]:
+        """Members that are alive. A banned one is none, whatever it and members of older versions say."""
+        banned = self.banned
+        return [seen for seen in self.members.values() if seen.is_alive and seen.update.key.hex() not in banned]
+
+    def look(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+        """Ask all linked members for their member lists, and wait for one. Raises NetworkError where none comes."""
+        asked_at = time.monotonic()
+        self._ask()
+        if not self._wait(lambda: self._listed_at > asked_at, timeout_s):
+            raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
+
+    def listen(self, seconds: float) -> None:
+        """Process messages for so long, or until the last link is gone."""
+        self._wait(lambda: not self._linked, seconds)
+
+    def say(self, command: Command, within_s: float, key: SwarmKey | None = None) -> list[Seen]:
+        """Send the swarm a command. Returns the living members whose status has not confirmed it in time.
+
+        key: the swarm's new one, with a ban.
+        """
+        # After a ban, the member that let us in may be the banned one; after a rollback, all start again: dial others.
+        is_cut_off = command.name in (BAN, ROLLBACK)
+        self._command = command
+        self._on_command(command)
+        if key is not None:
+            self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some do not know the new one yet
+            self._new_key, self._key = key, key.key
+            self._entitled = [seen.update.key for seen in self.living()]
+        began = time.monotonic()
+        self._say_to(self._linked)
+
+        there = self.living() if command.name == ROLLBACK else []
+
+        def missing() -> list[Seen]:
+            if there:  # each confirms it, and then starts again
+                now = [self.members[seen.update.key] for seen in there]
+                return [seen for seen in now if seen.update.status.command < command.sequence]
+            return [seen for seen in self.living() if seen.update.status.command < command.sequence]
+
+        def everybody_knows() -> bool:
+            if is_cut_off or time.monotonic() > began + ASK_EVERY_S:
+                self._dial_unconfirmed(missing())
+            return not missing() or not (self._linked or is_cut_off)
+
+        self._wait(everybody_knows, within_s, ask=True)
+        return missing()
+
+    # -- Connecting ----------------------------------------------------------------------------------
+
+    def _connect(self, doors: Sequence[Door]) -> None:
+        """Dial all members at once, each at its addresses in turn, until the first lets us in. Raises NetworkError."""
+        refused: dict[bytes, LinkRefused] = {}
+        untried = {key: address.split(",") for address, key in doors}
+        for key, addresses in untried.items():
+            if key not in self._dialed_at:
+                self._dialed_at[key] = time.monotonic()
+                self._transport.dial(key, addresses.pop(0), DIAL_PATIENCE_S / (1 + len(addresses)))
+        deadline = time.monotonic() + WELCOME_TIMEOUT_S
+        while not self._linked and len(refused) < len(self._dialed_at) and time.monotonic() < deadline:
+            for event in self._transport.poll(deadline - time.monotonic()):
+                if isinstance(event, LinkRefused):
+                    if untried.get(event.peer):
+                        self._transport.dial(event.peer, untried[event.peer].pop(0))
+                    else:
+                        refused[event.peer] = event
+                    continue
+                if isinstance(event, LinkUp) and not self._linked:
+                    self._on_welcome(event.peer)
+                self._on_event(event)
+        if not self._linked:
+            raise NetworkError(_failure(doors, refused))
+
+    def _on_welcome(self, peer: bytes) -> None:
+        """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
+        welcome = self._transport.welcome_from(peer)
+        if welcome is None:
+            raise NetworkError("the member that let us in is gone; try again")
+        self.experiment = spec.from_canonical(welcome.spec)
+        self.swarm = SwarmName(self.experiment.hash, self._swarm_id or swarm_id(welcome.swarm_key))
+        self._key = welcome.swarm_key
+        self._verify = verifier(self.experiment.owner, self.swarm)
+        self._transport.become_member(welcome.swarm_key, welcome.spec)
+
+    # -- Receiving -----------------------------------------------------------------------------------
+
+    def _wait(self, is_so: Callable[[], bool], timeout_s: float, ask: bool = False) -> bool:
+        """Process messages until `is_so()` holds (True) or time is up. ask: keep requesting the member list."""
+        deadline = time.monotonic() + timeout_s
+        ask_at = time.monotonic() + ASK_EVERY_S
+        while not is_so():
+            now = time.monotonic()
+            if now >= deadline:
+                return False
+            if ask and now >= ask_at:
+                ask_at = now + ASK_EVERY_S
+                self._ask()
+            for event in self._transport.poll(min(deadline, ask_at) - now if ask else deadline - now):
+                self._on_event(event)
+        return True
+
+    def _on_event(self, event: WireEvent) -> None:
+        match event:
+            case LinkUp(peer=peer):
+                self._linked[peer] = None
+                self._send((peer,), MembersRequest())
+                self._say_to((peer,))
+            case LinkDown(peer=peer):
+                self._linked.pop(peer, None)
+            case FramesReceived(peer=peer, frames=(frame,)):
+                try:
+                    self._on_message(peer, wire.decode_message(frame))
+                except PeerError:
+                    return  # an unreadable answer counts as none: a client keeps no event log
+
+    def _on_message(self, peer: bytes, message: Message) -> None:
+        if isinstance(message, Command):
+            self._on_command(message)
+        if isinstance(message, Members):
+            self._listed_at = time.monotonic()
+        for update in getattr(message, "updates", ()):
+            self._merge(peer, update)
+
+    def _merge(self, peer: bytes, update: Update) -> None:
+        """Keep the latest update of a member, by incarnation and status number; from the same peer always the last."""
+        known = self.members.get(update.key)
+        if known is None and len(self.members) >= MEMBERS_MAX:
+            return
+        if known is None or known.told_by == peer or _version(update) >= _version(known.update):
+            self.members[update.key] = Seen(update, peer, time.monotonic())
+
+    def _on_command(self, command: Command) -> None:
+        register = register_of(command)
+        if not register or not self._verify(command):
+            return
+        held = self.registers.get(register)
+        if held is None or command.sequence > held.sequence:
+            self.registers[register] = command
+
+    # -- Sending -------------------------------------------------------------------------------------
+
+    def _say_to(self, peers: Iterable[bytes]) -> None:
+        """Send the latest command and, after a ban, the swarm's new key."""
+        if self._command is not None:
+            self._send(peers, self._command)
+        if self._new_key is not None:
+            self._send([peer for peer in peers if peer in self._entitled], self._new_key)
+
+    def _ask(self) -> None:
+        self._send(self._linked, MembersRequest())
+
+    def _dial_unconfirmed(self, silent: Iterable[Seen]) -> None:
+        """Dial some of the members that have not confirmed a command: the news may not have reached our links yet."""
+        now = time.monotonic()
+        under_way = sum(now - at < WELCOME_TIMEOUT_S for key, at in self._dialed_at.items() if key not in self._linked)
+        for seen in silent:
+            key, address = seen.update.key, seen.update.address.partition(",")[0]
+            if under_way >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
+                return
+            if address and key not in self._dialed_at:
+                self._dialed_at[key] = now
+                under_way += 1
+                self._transport.dial(key, address)
+
+    def _send(self, peers: Iterable[bytes], message: Message) -> None:
+        frame, kind = wire.encode_message(message), wire.kind_of_message(message)
+        for peer in list(peers):
+            self._transport.send(peer, (frame,), kind)
+
+
+def _version(update: Update) -> tuple[int, int]:
+    return update.incarnation, update.status.sequence
+
+
+def _failure(doors: Sequence[Door], refused: dict[bytes, LinkRefused]) -> str:
+    """One sentence: the addresses dialed and why each failed, each reason once."""
+    if not doors:
+        return "no member's address is known there yet: try again once the node trains, or give a ticket"
+    addresses: dict[str, list[str]] = {}
+    for address, key in doors:
+        refusal = refused.get(key)
+        reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
+        addresses.setdefault(reason, []).append(address)
+    return "no member answers: " + "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
+
+
+def _shortened(addresses: Sequence[str]) -> str:
+    more = len(addresses) - ADDRESSES_SHOWN
+    return ", ".join(addresses[:ADDRESSES_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,116 @@
+"""Joins a swarm with a ticket: dials the members it names, its seeds, until one of them lets this node in.
+
+A newcomer may know nothing but its ticket. The answer to its hello, the welcome, holds the swarm's key and, if it has
+none, the experiment. So the engine is made afterwards, complete, and protocol/ never handles a node without either.
+"""
+
+from __future__ import annotations
+
+import time
+
+from gossip.errors import NetworkError
+from gossip.net.security import CLOCK_SKEW_S, Welcome
+from gossip.net.tickets import Ticket
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
+
+JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
+REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
+# Least time for one TCP connection. Where three of a seed's four addresses never answer, the fourth is tried in time.
+CONNECT_S_MIN = 0.75
+
+# Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
+MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY"})
+
+ADVICE = (
+    ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
+    "or `swarm.ticket` in Python"
+)
+
+
+class _Seed:
+    """A member to dial, at one address right after the other, and after REDIAL_S at all of them again."""
+
+    def __init__(self, key: bytes, addresses: str) -> None:
+        self.key = key
+        self.addresses = addresses.split(",")
+        self.dial_at = 0.0
+        self.refused: dict[str, LinkRefused] = {}  # by address, the latest
+        self.is_final = False  # it has refused us for good, at whatever address
+        self._address_index = 0
+
+    def knock(self, transport: ZmqTransport) -> None:
+        self.dial_at = float("inf")  # until this dial is refused
+        patience_s = max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(self.addresses))
+        transport.dial(self.key, self.addresses[self._address_index], patience_s)
+
+    def on_refused(self, refusal: LinkRefused, now: float) -> None:
+        self.refused[refusal.address] = refusal
+        self.is_final = refusal.code not in MAY_PASS and refusal.code != "CANNOT_DIAL"
+        self._address_index = (self._address_index + 1) % len(self.addresses)
+        if not self.is_final and (self._address_index or self.may_pass):
+            self.dial_at = now + (0.0 if self._address_index else REDIAL_S)
+
+    @property
+    def may_pass(self) -> bool:
+        return not self.is_final and any(refusal.code in MAY_PASS for refusal in self.refused.values())
+
+    @property
+    def has_answered(self) -> bool:
+        return self.is_final or len(self.refused) == len(self.addresses)
+
+    def reasons(self, timeout_s: float) -> list[str]:
+        """Each address and why it failed, for a person."""
+        heard = [f"{address}: {refusal.code}, {refusal.reason}" for address, refusal in self.refused.items()]
+        unheard = [address for address in self.addresses if address not in self.refused and not self.is_final]
+        return heard + [f"{address}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unheard]
+
+
+def join_swarm(
+    transport: ZmqTransport, ticket: Ticket, timeout_s: float = JOIN_TIMEOUT_S, spec: bytes = b""
+) -> Welcome:
+    """Become a member through the first of the ticket's seeds that lets us in; the link to it stays up.
+
+    The transport's next `poll` returns the other events of the meantime, that link's LinkUp included.
+    spec: canonical bytes of the spec we insist on; empty to take the swarm's. Raises NetworkError.
+    """
+    late_s = time.time() - ticket.expiry
+    if late_s > CLOCK_SKEW_S:
+        expired = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expiry))
+        raise NetworkError(
+            f"this ticket expired on {expired}; ask a member for a new one (or set this machine's clock)"
+        )
+    transport.use_permit(ticket.permit, spec)
+    deadline = time.monotonic() + timeout_s
+    happened: list[WireEvent] = []
+    seeds = {key: _Seed(key, addresses) for addresses, key in reversed(ticket.seeds)}
+    while not _is_decided(seeds) and (now := time.monotonic()) < deadline:
+        for seed in seeds.values():
+            if seed.dial_at <= now:
+                seed.knock(transport)
+        news = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
+        for event in news:
+            if isinstance(event, LinkRefused) and event.dialed:
+                seeds[event.peer].on_refused(event, time.monotonic())
+            else:
+                happened.append(event)
+        welcomes = [transport.welcome_from(event.peer) for event in news if isinstance(event, LinkUp)]
+        for welcome in welcomes:
+            if welcome is not None:
+                transport.become_member(welcome.swarm_key, welcome.spec or spec)
+                transport.put_back(happened)
+                return welcome
+    reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
+    advice = "" if any(seed.is_final for seed in seeds.values()) else ADVICE
+    told = "; ".join(dict.fromkeys(reasons))
+    raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
+
+
+def _is_decided(seeds: dict[bytes, _Seed]) -> bool:
+    """Has every seed failed, and is dialing again pointless?
+
+    It is where one seed has refused us for good, as the others would too, or where no failure is temporary.
+    """
+    if not all(seed.has_answered for seed in seeds.values()):
+        return False
+    return any(seed.is_final for seed in seeds.values()) or not any(seed.may_pass for seed in seeds.values())

@@ -1,0 +1,169 @@
+"""Counts traffic: bytes and messages by direction and kind, as they go over TCP.
+
+The size of a message follows the framing of ZMTP 3.1 and CURVE as libzmq 4.3.5 does it; headers of TCP and IP packets
+are not counted. The live transport and the simulated one enter the same numbers. Every constant was measured with a
+recording TCP proxy, and the sums against the kernel's interface counters (tests/net/test_ledger_namespace.py).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+Direction = Literal["sent", "received"]
+
+# A CURVE MESSAGE is its name with length (8), nonce (8), authenticator (16), flags (1), then the frame itself.
+CURVE_OVERHEAD_BYTES = 33
+# A frame's header is flags + length: the length takes 1 byte up to 255, else 8.
+SHORT_FRAME_BYTES_MAX = 255
+
+_GREETING_BYTES = 64
+HANDSHAKE_DIALER_BYTES = _GREETING_BYTES + (2 + 200) + (9 + 292)  # HELLO, INITIATE of a DEALER without a name
+HANDSHAKE_LISTENER_BYTES = _GREETING_BYTES + (2 + 168) + (2 + 65)  # WELCOME, READY of a ROUTER
+
+HEARTBEAT_INTERVAL_S = 1.0
+# Each side sends a PING per interval, traffic or not, and answers the other's with a PONG.
+HEARTBEAT_BYTES = (2 + CURVE_OVERHEAD_BYTES + 7) + (2 + CURVE_OVERHEAD_BYTES + 5)
+
+_HEARTBEATS: tuple[tuple[Direction, str], ...] = (("sent", "heartbeat"), ("received", "heartbeat"))
+
+# Headers of IP and TCP, with time stamps; the data in a full packet; and the data that one acknowledgement stands for.
+PACKET_HEADER_BYTES = 52
+PACKET_DATA_BYTES = 1448
+ACKNOWLEDGED_BYTES = 2 * PACKET_DATA_BYTES
+
+# Peers with counts of their own. A node that runs for months meets thousands, and its last event lists them all.
+PEERS_MAX = 256
+OTHERS = b""  # the key under which all further peers are counted
+
+
+def frame_bytes(size: int) -> int:
+    """One frame of `size` bytes, as it goes over TCP."""
+    body = size + CURVE_OVERHEAD_BYTES
+    return body + (2 if body <= SHORT_FRAME_BYTES_MAX else 9)
+
+
+def message_bytes(frames: Iterable[bytes]) -> int:
+    """A whole message, as it goes over TCP; each of its frames is encrypted on its own."""
+    return sum(frame_bytes(len(frame)) for frame in frames)
+
+
+class Traffic(NamedTuple):
+    """Sums for one kind of message."""
+
+    bytes: int
+    messages: int
+
+
+class Gain(NamedTuple):
+    """Bytes of one kind of part, before and after compression."""
+
+    raw: int
+    stored: int
+
+
+class Ledger:
+    """Bytes and messages by direction and kind, bytes sent by peer, and what lz4 saved by kind of part.
+
+    Kinds: "exchange", "membership", "state" and "data" for messages (wire.py); "handshake" (with hello and welcome),
+    "heartbeat" and "dropped" (received, but not a message we read) for the rest.
+
+    Bytes by peer and savings are counted since this process began. The other counts go on after a restart.
+    """
+
+    def __init__(self) -> None:
+        self._bytes: Counter[tuple[Direction, str]] = Counter()
+        self._messages: Counter[tuple[Direction, str]] = Counter()
+        self._earlier: Counter[Direction] = Counter()  # bytes before this process began
+        self._earlier_messages: Counter[Direction] = Counter()
+        self._raw: Counter[str] = Counter()
+        self._stored: Counter[str] = Counter()
+        self._sent_to: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
+
+    def record(self, direction: Direction, kind: str, wire_bytes: int, messages: int = 1) -> None:
+        self._bytes[direction, kind] += wire_bytes
+        self._messages[direction, kind] += messages
+
+    def record_heartbeats(self, count: int) -> None:
+        """Count the PINGs and PONGs of so many intervals on one link, which are the same both ways."""
+        size, messages = count * HEARTBEAT_BYTES, 2 * count
+        for way in _HEARTBEATS:
+            self._bytes[way] += size
+            self._messages[way] += messages
+
+    def record_sent_to(self, peer: bytes, what: str, wire_bytes: int) -> None:
+        """Count a message by its receiver, beside `record`. what: finer than its kind, such as "offer" or "answer"."""
+        is_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
+        self._sent_to[peer if is_room else OTHERS][what] += wire_bytes
+
+    def record_gain(self, part: str, raw: int, stored: int) -> None:
+        """Count a part of `raw` bytes that was sent as `stored` bytes (equal where lz4 did not shrink it)."""
+        self._raw[part] += raw
+        self._stored[part] += stored
+
+    def notes(self) -> dict[str, dict[str, list[int]]]:
+        """The totals, as plain JSON for a checkpoint."""
+        return {way: {kind: list(traffic) for kind, traffic in kinds.items()} for way, kinds in self.totals().items()}
+
+    def restore(self, notes: Mapping[str, Mapping[str, Sequence[int]]]) -> None:
+        """Add the totals from a checkpoint."""
+        for way, kinds in notes.items():
+            direction: Direction = "received" if way == "received" else "sent"
+            for kind, (wire_bytes, messages) in kinds.items():
+                self.record(direction, kind, wire_bytes, messages)
+                self._earlier[direction] += wire_bytes
+                self._earlier_messages[direction] += messages
+
+    def totals(self) -> dict[Direction, dict[str, Traffic]]:
+        """Traffic by direction and kind, kinds in alphabetical order."""
+        totals: dict[Direction, dict[str, Traffic]] = {"sent": {}, "received": {}}
+        for direction, kind in sorted(self._bytes):
+            key = (direction, kind)
+            totals[direction][kind] = Traffic(self._bytes[key], self._messages[key])
+        return totals
+
+    def total_bytes(self, direction: Direction) -> int:
+        return sum(size for (way, _), size in self._bytes.items() if way == direction)
+
+    def on_line(self, direction: Direction) -> int:
+        """Bytes since this process began as a provider counts them: with packet headers and acknowledgements, at most.
+
+        Each message counts as a packet of its own, and is acknowledged alone.
+        """
+        ways: tuple[Direction, Direction] = (direction, "received" if direction == "sent" else "sent")
+        (ours, our_messages), (theirs, their_messages) = (
+            (self.total_bytes(way) - self._earlier[way], self._count(way) - self._earlier_messages[way]) for way in ways
+        )
+        packets = our_messages + ours // PACKET_DATA_BYTES + their_messages + theirs // ACKNOWLEDGED_BYTES
+        return ours + PACKET_HEADER_BYTES * packets
+
+    def _count(self, direction: Direction) -> int:
+        return sum(count for (way, _), count in self._messages.items() if way == direction)
+
+    def sent_to(self) -> dict[bytes, dict[str, int]]:
+        """Bytes sent by peer and by what they were, without handshakes and heartbeats."""
+        return {peer: dict(sorted(sent.items())) for peer, sent in sorted(self._sent_to.items())}
+
+    def gains(self) -> dict[str, Gain]:
+        return {part: Gain(self._raw[part], self._stored[part]) for part in sorted(self._raw)}
+
+
+class LinkMeter:
+    """Counts what one open link costs without any message: its handshake at once, heartbeats as time passes."""
+
+    def __init__(self, ledger: Ledger, *, dialed: bool, now: float) -> None:
+        self._ledger = ledger
+        self._opened_at = now
+        self._beats_entered = 0
+        ours, theirs = HANDSHAKE_DIALER_BYTES, HANDSHAKE_LISTENER_BYTES
+        ledger.record("sent", "handshake", ours if dialed else theirs)
+        ledger.record("received", "handshake", theirs if dialed else ours)
+
+    def settle(self, now: float) -> None:
+        """Count the heartbeats since the last call."""
+        beats = int((now - self._opened_at) / HEARTBEAT_INTERVAL_S)
+        due = beats - self._beats_entered
+        if due > 0:
+            self._ledger.record_heartbeats(due)
+            self._beats_entered = beats

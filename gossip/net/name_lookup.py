@@ -1,0 +1,98 @@
+"""Resolves host names to IP addresses, each in a thread of its own, instead of inside libzmq.
+
+libzmq resolves names in the one thread that also sends every link's heartbeats. While it waits for a slow name server
+all links fall silent: a single member with such a name has split a swarm.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from gossip.errors import NetworkError
+from gossip.net import tcp
+from gossip.net.interfaces import link_local_interfaces
+
+# Most threads that may wait for a name server: a lookup cannot be interrupted, and members choose the names.
+LOOKUPS_MAX = 32
+NUMBERS_MAX = 4  # IP addresses of one name; a dial tries one after the other
+
+
+class NameLookup:
+    """Resolves addresses. `wake` is called, from another thread, when an answer is there."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._running: dict[str, Future[list[str]]] = {}
+
+    def look_up(self, address: str) -> Future[list[str]]:
+        """HOST:PORT with an IP address for its host: up to NUMBERS_MAX of them, best first.
+
+        The future holds a NetworkError where the name cannot be resolved, and may take very long. Raises NetworkError
+        where too many lookups are running.
+        """
+        if _is_numeric(address):
+            return _ready(_scoped(address))
+        self._running = {name: answer for name, answer in self._running.items() if not answer.done()}
+        if address not in self._running:  # another dial waits for the lookup that is running
+            if len(self._running) >= LOOKUPS_MAX:
+                raise NetworkError(f"{LOOKUPS_MAX} other names are being looked up already")
+            answer: Future[list[str]] = Future()
+            self._running[address] = answer
+            # Not a pool: the interpreter waits for a pool's threads before it exits.
+            threading.Thread(target=self._run, args=(address, answer), name="lookup", daemon=True).start()
+        return self._running[address]
+
+    def _run(self, address: str, answer: Future[list[str]]) -> None:
+        try:
+            answer.set_result(_numbers(address))
+        except (OSError, UnicodeError) as error:  # UnicodeError: what cannot be a name, like "a..b"
+            why = getattr(error, "strerror", None) or str(error)
+            answer.set_exception(NetworkError(f"the name {host_of(address)} cannot be looked up: {why}"))
+        self._wake()
+
+
+def host_of(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
+def _is_numeric(address: str) -> bool:
+    try:
+        ipaddress.ip_address(host_of(address).strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
+def _numbers(address: str) -> list[str]:
+    """IP:PORT of each result: those with a route first, of these IPv4 first, as nodes listen at 0.0.0.0 by default."""
+    host, _, port = address.rpartition(":")
+    found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+    choices = dict.fromkeys((family, _with_scope(place)) for family, _, _, _, place in found)
+    ranked = sorted(choices, key=lambda choice: (not tcp.source_address(*choice), choice[0]))
+    numbers = [f"[{number}]:{port}" if family == socket.AF_INET6 else f"{number}:{port}" for family, number in ranked]
+    return numbers[:NUMBERS_MAX]
+
+
+def _with_scope(place: tuple) -> str:
+    """The IP address in a socket address. A link-local one gets its interface appended, which is a separate field."""
+    scope = place[3] if len(place) == 4 else 0
+    return f"{place[0].partition('%')[0]}%{scope}" if scope else str(place[0])
+
+
+def _scoped(address: str) -> list[str]:
+    """A numeric address as it is. A link-local one lacks its interface: then once for each interface of ours."""
+    host, _, port = address.rpartition(":")
+    number = host.strip("[]")
+    if ":" not in number or not ipaddress.ip_address(number).is_link_local:
+        return [address]
+    return [f"[{number}%{index}]:{port}" for index in link_local_interfaces()[:NUMBERS_MAX]] or [address]
+
+
+def _ready(numbers: list[str]) -> Future[list[str]]:
+    answer: Future[list[str]] = Future()
+    answer.set_result(numbers)
+    return answer

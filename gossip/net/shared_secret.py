@@ -1,0 +1,69 @@
+"""One secret for all machines of a swarm, in the place of tickets: `gossip node --secret FILE`.
+
+For containers and batch jobs, where nobody carries a ticket from the first node to the others. The swarm's key, the
+owner's key and the first node's identity are derived from the secret. So the others know whom to dial before the first
+node has ever run. If it loses its disk it begins the very same swarm again, in which the others find it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import secrets
+from pathlib import Path
+
+from gossip.errors import NetworkError
+from gossip.identity.key_files import BYTES_MAX, create_secret
+from gossip.identity.owner import OwnerKey
+from gossip.net.security import KeyPair
+from gossip.net.tcp import checked_addresses
+from gossip.net.tickets import Ticket, mint, swarm_id
+from gossip.spec.addresses import typed_addresses
+from gossip.util.text import decode
+
+CHARS_MIN = 32  # a shorter text could be guessed: everybody who reaches a node can try
+# How long a node knocks at the first one. All are started together, and the first may have to fetch its data.
+PATIENCE_S = 300.0
+
+
+class SharedSecret:
+    """What follows from the secret. Anybody who has it can begin the swarm, join it, and command it as its owner."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text.encode()
+        self.swarm_key = self._derive("swarm key")
+        self.first_node = KeyPair.from_secret(self._derive("first node"))
+
+    @property
+    def swarm_id(self) -> bytes:
+        return swarm_id(self.swarm_key)
+
+    def owner_key(self) -> OwnerKey:
+        return OwnerKey(self._derive("owner key"))
+
+    def ticket(self, address: str, *, now: float) -> Ticket:
+        """A ticket that knocks at the first node. address: its HOST:PORT. Raises NetworkError."""
+        place = checked_addresses(typed_addresses(address))
+        return mint(self.swarm_key, [(place, self.first_node.public)], now=now)
+
+    def _derive(self, what: str) -> bytes:
+        return hmac.digest(self._text, f"gossip {what} 1".encode(), "sha256")
+
+
+def read_shared_secret(path: Path, *, may_create: bool) -> SharedSecret:
+    """The secret in a file; the first node may make one. Raises NetworkError.
+
+    Who else can read the file is not checked: those who mount secrets into containers choose its mode themselves.
+    """
+    if may_create:
+        with contextlib.suppress(FileExistsError):
+            create_secret(path, "", secrets.token_bytes(32))
+    try:
+        text = decode(path.read_bytes()[:BYTES_MAX]).strip()
+    except OSError as error:
+        raise NetworkError(f"{path}: cannot read the secret ({error.strerror}); all nodes need this file") from error
+    except ValueError:
+        text = ""
+    if len(text) < CHARS_MIN:
+        raise NetworkError(f"{path}: expected {CHARS_MIN} characters of text or more, as `openssl rand -hex 32` prints")
+    return SharedSecret(text)

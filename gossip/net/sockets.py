@@ -1,0 +1,148 @@
+"""What all our ZeroMQ sockets have in common: options, size limits, and how messages and events are read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import zmq
+from zmq.utils import z85
+from zmq.utils.monitor import parse_monitor_message
+
+from gossip.net.flooding import FloodGuard
+from gossip.net.ledger import HEARTBEAT_INTERVAL_S, Ledger, frame_bytes
+from gossip.net.security import KeyPair
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
+
+# So that a flood of messages, or of their parts, cannot keep `poll` from returning.
+MESSAGES_PER_READ_MAX, PARTS_PER_READ_MAX = 256, 4_096
+
+_OPTIONS = {
+    # Silence of 3 s ends a link: a partition is noticed within 4 s, instead of never.
+    zmq.HEARTBEAT_IVL: int(HEARTBEAT_INTERVAL_S * 1000),
+    zmq.HEARTBEAT_TIMEOUT: 3000,
+    zmq.HANDSHAKE_IVL: 3000,
+    # No automatic reconnect: a lost link is an event, and the protocol decides whether to dial again.
+    zmq.RECONNECT_IVL: -1,
+    # An encrypted frame is 33 bytes longer than its content. libzmq closes a link that sends a larger one.
+    zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
+    zmq.SNDHWM: QUEUE_MESSAGES,
+    zmq.RCVHWM: QUEUE_MESSAGES,
+    zmq.IPV6: 1,
+    zmq.LINGER: 0,
+}
+
+
+HANDSHAKE_FAILURES = (
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL,
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL,
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH,
+)
+
+
+def open_monitored(context: zmq.Context, kind: int, keys: KeyPair) -> tuple[zmq.Socket, zmq.Socket]:
+    """A socket, and its monitor, which reports its events. Raises ZMQError where the process has no sockets left."""
+    opened = context.socket(kind)
+    try:
+        for option, value in _OPTIONS.items():
+            opened.setsockopt(option, value)
+        opened.curve_publickey = z85.encode(keys.public)
+        opened.curve_secretkey = z85.encode(keys.secret)
+        return opened, opened.get_monitor_socket()
+    except zmq.ZMQError:
+        opened.close(linger=0)  # left open it would keep the context from terminating
+        raise
+
+
+def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
+    """Hand a message to libzmq without waiting; False if its queue is full. A ROUTER may raise EHOSTUNREACH."""
+    for _ in range(2):
+        try:
+            to.send_multipart(frames, zmq.NOBLOCK)
+            return True
+        except zmq.Again:
+            to.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
+    return False
+
+
+class Message(NamedTuple):
+    """One message as it arrived. At most three frames are kept, but all are counted."""
+
+    routing_id: bytes
+    frames: tuple[zmq.Frame, ...]
+    frame_count: int
+    wire_bytes: int
+
+    def bodies(self) -> tuple[bytes, ...]:
+        return tuple(frame.bytes for frame in self.frames)
+
+
+def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message]:
+    """The messages that have arrived, without waiting. MAXMSGSIZE does not limit the number of frames, so we count.
+
+    is_routed: `source` is a ROUTER, which puts a routing id first that was not sent over the network.
+    """
+    parts = 0
+    for _ in range(MESSAGES_PER_READ_MAX):
+        if parts > PARTS_PER_READ_MAX:
+            return
+        try:
+            routing_id = source.recv(zmq.NOBLOCK) if is_routed else b""
+            frame = source.recv(zmq.NOBLOCK, copy=False)
+        except zmq.Again:
+            return
+        kept, count, wire_bytes = [frame], 1, frame_bytes(len(frame))
+        while frame.more:
+            frame = source.recv(copy=False)
+            count, wire_bytes = count + 1, wire_bytes + frame_bytes(len(frame))
+            if len(kept) < 3:
+                kept.append(frame)
+        parts += count
+        yield Message(routing_id, tuple(kept), count, wire_bytes)
+
+
+def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
+    """(event, value) for each event of a socket. The value is a file descriptor where the event has one."""
+    while True:
+        try:
+            event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))
+        except zmq.Again:
+            return
+        yield event["event"], event["value"]
+
+
+def close_monitored(monitored: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
+    monitored.disable_monitor()
+    monitor.close(linger=0)
+    monitored.close(linger=int(linger_s * 1000))
+
+
+class Intake:
+    """Checks the size of each message, and records its bytes in the ledger, whether it is accepted or dropped.
+
+    guard: is told what was dropped.
+    """
+
+    def __init__(self, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]) -> None:
+        self.ledger = ledger
+        self.guard = FloodGuard()
+        self._kind_of = kind_of
+
+    def receive(self, peer: bytes, message: Message) -> FramesReceived | FramesDropped:
+        """Accept one frame (control) or two (payload), each within its limit. Anything else is dropped, with a code."""
+        sizes = [len(frame) for frame in message.frames]
+        if message.frame_count > 2:
+            return self.drop(peer, message, "TOO_MANY_FRAMES")
+        limits = (CONTROL_BYTES_MAX,) if message.frame_count == 1 else (HEADER_BYTES_MAX, BODY_BYTES_MAX)
+        if any(size > limit for size, limit in zip(sizes, limits, strict=True)):
+            return self.drop(peer, message, "TOO_LARGE")
+        frames = message.bodies()
+        self.ledger.record("received", self._kind_of(frames), message.wire_bytes)
+        return FramesReceived(peer, frames)
+
+    def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:
+        self.ledger.record("received", "dropped", message.wire_bytes)
+        if peer:
+            self.guard.on_useless(peer, code, message.wire_bytes, message.frame_count)
+        return FramesDropped(peer, code, 1)

@@ -1,0 +1,139 @@
+"""Checks addresses, and does to a TCP connection what libzmq cannot: identify it, count its bytes, close it.
+
+A ROUTER can neither disconnect one peer nor report when one leaves. But each message carries the number of the file
+descriptor it came through, and the socket's monitor names the descriptor that closed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from gossip.errors import NetworkError
+from gossip.net.ledger import HEARTBEAT_BYTES
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
+from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
+
+# Bytes that may arrive without completing a message: as many as the queue of whole messages may hold. Our largest
+# message has 1 MiB, and the kernel's own buffer 6 MiB by default.
+UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
+CHECK_EVERY_S = 0.25  # between two checks of one connection
+_RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
+
+
+def checked_address(text: str) -> str:
+    """`text` if it reads HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
+    if not is_address(text):
+        raise NetworkError(f"address {_shown(text)}: expected {ADDRESS_EXPECTED}")
+    return text
+
+
+def checked_addresses(text: str) -> str:
+    """`text` if it is one address or several with commas between. Raises NetworkError."""
+    if not are_addresses(text):
+        raise NetworkError(f"address {_shown(text)}: expected {ADVERTISE_EXPECTED}")
+    return text
+
+
+def _shown(text: str) -> str:
+    return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
+
+
+def source_address(family: int, target: str) -> str:
+    """The address of ours that packets to `target`, an IP address, would carry; "" without a route. Sends nothing."""
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((target, 9))
+            return probe.getsockname()[0]
+    except OSError:
+        return ""
+
+
+class Connection(NamedTuple):
+    """A TCP connection, identified by its two ends: the descriptor's number alone may be reused by another."""
+
+    fd: int
+    local: tuple
+    remote: tuple
+
+
+@contextlib.contextmanager
+def shared(fd: int) -> Iterator[socket.socket]:
+    """The socket behind a descriptor that libzmq owns, through a duplicate. Raises OSError, also for a file."""
+    duplicate = os.dup(fd)
+    try:
+        ours = socket.socket(fileno=duplicate)
+    except OSError:
+        os.close(duplicate)
+        raise
+    with ours:
+        yield ours
+
+
+def connection_of(fd: int) -> Connection | None:
+    """The connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
+    try:
+        with shared(fd) as ours:
+            return Connection(fd, ours.getsockname(), ours.getpeername())
+    except OSError:
+        return None
+
+
+def cut(connection: Connection) -> None:
+    """Close a connection that libzmq owns; libzmq sees it close like any other.
+
+    The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
+    """
+    with contextlib.suppress(OSError), shared(connection.fd) as ours:  # OSError: already gone
+        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
+            ours.shutdown(socket.SHUT_RDWR)
+
+
+def received_bytes(connection: Connection) -> int:
+    """Bytes received over a connection so far; 0 if it is closed, or where the system does not say (Linux does)."""
+    try:
+        with shared(connection.fd) as ours:
+            if (ours.getsockname(), ours.getpeername()) != (connection.local, connection.remote):
+                return 0
+            told = ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED_AT + 8)
+    except (OSError, AttributeError):  # AttributeError: no TCP_INFO in this system's Python
+        return 0
+    return int.from_bytes(told[_RECEIVED_AT:], sys.byteorder) if sys.platform == "linux" else 0
+
+
+class Inflow:
+    """Closes a connection over which a message arrives that does not end.
+
+    libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
+    one peer could fill our memory. The bytes since the last whole message are the most that libzmq may be keeping.
+    """
+
+    def __init__(self, connection: Connection | None, now: float) -> None:
+        self.connection = connection
+        self._has_message = False
+        self._at, self._bytes = now, 0
+        self._check_at = now
+
+    def on_message(self) -> None:
+        self._has_message = True
+
+    def is_endless(self, now: float, *, is_known: bool) -> bool:
+        """Check, if that is due, whether a message does not end; if so, close the connection.
+
+        is_known: the peer has sent its hello, which is short; until then less is allowed.
+        """
+        if now < self._check_at or self.connection is None:
+            return False
+        self._check_at = now + CHECK_EVERY_S
+        received = received_bytes(self.connection)
+        if self._has_message:
+            self._has_message, self._at, self._bytes = False, now, received
+        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._at)
+        if received - self._bytes <= heartbeats + (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
+            return False
+        cut(self.connection)
+        return True

@@ -1,0 +1,126 @@
+"""Tickets: the text with which one person invites another into a swarm. It holds a permit and members to dial.
+
+Written in base32 with a checksum, so that it survives mail, chat and dictation, and damage is detected.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import hmac
+import re
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from gossip.errors import NetworkError
+from gossip.net.security import KEY_BYTES, Permit, mint_permit
+from gossip.net.tcp import checked_addresses
+
+VALID_FOR_S = 24 * 3600.0
+SEEDS_MAX = 8
+TEXT_CHARS_MAX = 4_096
+
+_VERSION = 1
+# Made with a key that came with a ban. Version 0.1.0 takes the swarm's id from the key, and would obey no owner then.
+_VERSION_AFTER_BAN = 2
+_HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key, expiry, number of seeds
+_CHECKSUM_BYTES = 4
+# Text that people copy along with a ticket, to be removed: the command before it, its other options, the line that
+# `gossip ticket` prints below it, and a space as mail encodes it.
+_AROUND = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Ticket:
+    """Admits its holder to one swarm until `expiry`: keep it like a password."""
+
+    swarm_id: bytes
+    ticket_id: bytes
+    ticket_key: bytes = field(repr=False)
+    expiry: int
+    seeds: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key)
+    has_later_key: bool = False  # the swarm's key has changed since the swarm began
+
+    @property
+    def permit(self) -> Permit:
+        return Permit(self.ticket_id, self.expiry, self.ticket_key)
+
+    def text(self) -> str:
+        version = _VERSION_AFTER_BAN if self.has_later_key else _VERSION
+        head = _HEAD.pack(version, self.swarm_id, self.ticket_id, self.ticket_key, self.expiry, len(self.seeds))
+        seeds = b"".join(bytes([len(address)]) + address.encode() + key for address, key in self.seeds)
+        return base64.b32encode(_with_checksum(head + seeds)).decode().rstrip("=")
+
+
+def mint(
+    swarm_key: bytes,
+    seeds: Sequence[tuple[str, bytes]],
+    valid_for_s: float = VALID_FOR_S,
+    *,
+    now: float,
+    swarm: bytes = b"",
+) -> Ticket:
+    """A new ticket. `seeds`: up to 8 members' addresses and public keys. `now` is the wall clock.
+
+    swarm: the swarm's id, which follows from its first key; b"" where `swarm_key` is that one.
+    """
+    if not 1 <= len(seeds) <= SEEDS_MAX:
+        raise NetworkError(f"a ticket names 1 to {SEEDS_MAX} members to contact, not {len(seeds)}")
+    permit = mint_permit(swarm_key, valid_for_s=valid_for_s, now=now)
+    checked = tuple((checked_addresses(address), key) for address, key in seeds)
+    first = swarm_id(swarm_key)
+    return Ticket(swarm or first, permit.permit_id, permit.key, permit.expiry, checked, swarm not in (b"", first))
+
+
+def swarm_id(swarm_key: bytes) -> bytes:
+    """8 bytes that identify a swarm and reveal nothing about its key: the first one, whatever bans have changed."""
+    return hmac.digest(swarm_key, b"gossip swarm id", "sha256")[:8]
+
+
+def parse_ticket(text: str) -> Ticket:
+    """The ticket in a text. Raises NetworkError: one sentence, which never quotes the ticket, as that is a secret."""
+    if len(text) > TEXT_CHARS_MAX:
+        raise NetworkError(f"this ticket is {len(text)} characters long, expected at most {TEXT_CHARS_MAX}")
+    plain = _AROUND.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
+    letters = re.sub("[^A-Za-z0-9]", "", plain).upper()  # without line breaks, quotation marks and `> `
+    try:
+        raw = base64.b32decode(letters + "=" * (-len(letters) % 8))
+    except (binascii.Error, ValueError):
+        raw = b""
+    body = raw[:-_CHECKSUM_BYTES]
+    if len(body) < _HEAD.size:  # a few ordinary words are valid base32, too
+        raise NetworkError("this is not a ticket; expected the long word that `gossip ticket RUN` prints on a member")
+    if _with_checksum(body) != raw:
+        raise NetworkError("this ticket has a typo or a missing piece (its checksum is wrong); copy it again, whole")
+    version, swarm, ticket_id, ticket_key, expiry, count = _HEAD.unpack_from(body)
+    if version not in (_VERSION, _VERSION_AFTER_BAN):
+        raise NetworkError(
+            f"this ticket is of version {version}, expected {_VERSION_AFTER_BAN} at most; use the release that made it"
+        )
+    seeds = _parse_seeds(body[_HEAD.size :], count)
+    return Ticket(swarm, ticket_id, ticket_key, expiry, seeds, has_later_key=version == _VERSION_AFTER_BAN)
+
+
+def _parse_seeds(rest: bytes, count: int) -> tuple[tuple[str, bytes], ...]:
+    if not 1 <= count <= SEEDS_MAX:
+        raise NetworkError(f"this ticket names {count} members to contact, expected 1 to {SEEDS_MAX}")
+    seeds = []
+    for _ in range(count):
+        length = rest[0] if rest else 0
+        address, key, rest = (
+            rest[1 : 1 + length],
+            rest[1 + length : 1 + length + KEY_BYTES],
+            rest[1 + length + KEY_BYTES :],
+        )
+        if len(key) != KEY_BYTES:
+            raise NetworkError("this ticket ends in the middle of a member's address; copy it again, whole")
+        seeds.append((checked_addresses(address.decode("ascii", errors="replace")), key))
+    if rest:
+        raise NetworkError("this ticket is longer than what it says it holds; ask for a new one")
+    return tuple(seeds)
+
+
+def _with_checksum(body: bytes) -> bytes:
+    return body + hashlib.sha256(body).digest()[:_CHECKSUM_BYTES]

@@ -1,0 +1,379 @@
+"""The engine's Transport port over ZeroMQ: dial, hang up and send; `poll` returns what has happened.
+
+Combines one Listener (listening.py) with a DialedLink for each peer we dialed (dialing.py). Two nodes may dial each
+other at once, and then have two links. The peer still comes up once, with the first link, and goes down with the last.
+Does not know what frames mean. Everything but `wake` may be called only on the thread that made the transport.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+
+import zmq
+
+from gossip.errors import NetworkError
+from gossip.net import tcp
+from gossip.net.dialing import Detour, DialedLink, Trial
+from gossip.net.interfaces import reachable_hosts
+from gossip.net.ledger import Ledger, message_bytes
+from gossip.net.listening import LINGER_S, Listener
+from gossip.net.name_lookup import NameLookup
+from gossip.net.security import (
+    MEMBER_PERMIT_S,
+    OTHER_KEY_CODES,
+    FixedKeys,
+    HelloVerifier,
+    KeyPair,
+    Keyring,
+    Permit,
+    Welcome,
+    make_hello,
+    mint_permit,
+    spec_hash,
+)
+from gossip.net.sockets import Intake
+from gossip.protocol.interface.wire_events import (
+    DIAL_PATIENCE_S,
+    AddressChanged,
+    AddressTried,
+    FramesDropped,
+    LinkDown,
+    LinkRefused,
+    LinkUp,
+    PeerCutOff,
+    WireEvent,
+)
+from gossip.spec import without_owner
+from gossip.spec.addresses import NONE, joined, typed_addresses
+
+LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
+TRIALS_MAX = 8  # tests of other members' addresses at the same time
+ADDRESSES_EVERY_S = 10.0  # how often it is checked whether this machine has other addresses than before
+WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbeats recorded, at least this often
+
+
+def _kind_by_shape(frames: Sequence[bytes]) -> str:
+    return "membership" if len(frames) == 1 else "exchange"
+
+
+class ZmqTransport:
+    """A node's links.
+
+    key: its public key. address: what it tells others to dial, HOST:PORT or several with commas; "": it only dials out.
+    """
+
+    def __init__(
+        self,
+        keys: KeyPair,
+        ledger: Ledger,
+        *,
+        advertise: str = "",
+        kind_of: Callable[[Sequence[bytes]], str] = _kind_by_shape,
+        clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
+        detour: Detour | None = None,
+    ) -> None:
+        """advertise: replaces the address listened on, also by "none". kind_of: names received frames in the ledger.
+
+        detour: leads to whom we cannot reach directly.
+        """
+        self.key = keys.public
+        advertise = typed_addresses(advertise)
+        self.address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
+        self._says_where_it_listens = not advertise
+        self._addresses_at = math.inf  # when to look at this machine's addresses again
+        self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
+        self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
+        self._keys, self._detour = keys, detour
+        self._ledger = ledger
+        self._intake = Intake(ledger, kind_of)
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._permit: Permit | None = None
+        self._keys_of_swarm: Keyring | None = None  # None until we are a member
+        self._keys_refused: Counter[bytes] = Counter()  # by peer that we dial: how many of the swarm's keys, so far
+        self._spec = b""
+
+        self._context = zmq.Context()  # our own: the ZAP address exists once in each, and `close` ends all of it
+        self._poller = zmq.Poller()
+        self._listener: Listener | None = None
+        self._names = NameLookup(self.wake)
+        self._dialed: dict[bytes, DialedLink] = {}
+        self._trials: list[Trial] = []
+        self._links_up: Counter[bytes] = Counter()  # by peer: 1 or 2 links
+        self._inputs: list[WireEvent] = []
+        self._drops: Counter[tuple[bytes | None, str]] = Counter()
+        self._watched: dict[int, Callable[[], object]] = {}
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
+        self.watch(self._wake_reader.fileno(), lambda: self._wake_reader.recv(4096))
+
+    # Identity
+
+    def derived_secret(self, purpose: bytes) -> bytes:
+        """32 bytes that follow from this node's secret key, for another purpose than links."""
+        return self._keys.derived(purpose)
+
+    def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
+        """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
+        self._permit, self._spec = permit, spec
+
+    def become_member(self, swarm_key: bytes, spec: bytes) -> None:
+        """From now on let others in, and connect with permits made from the swarm key. spec: canonical bytes."""
+        self._spec = spec
+        self.use_keys(FixedKeys(swarm_key))
+
+    def use_keys(self, keys: Keyring) -> None:
+        """Let others in, and connect, with these keys of the swarm, which may change at any time."""
+        self._keys_of_swarm = keys
+        self._admit()
+
+    def listen(self, endpoint: str) -> None:
+        """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
+        listener = Listener(self._context, self._keys, endpoint, self._intake)
+        self._listener = listener
+        if self._says_where_it_listens:
+            self.address = self._address_of(listener)
+            self._addresses_at = self._clock() + ADDRESSES_EVERY_S
+        self.endpoint = f"tcp://{listener.host}:{listener.port}"
+        for source in (listener.zap, listener.monitor, listener.socket):
+            self._poller.register(source, zmq.POLLIN)
+        self._admit()
+
+    # What the engine calls
+
+    def dial(self, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
+        """Open a link. LinkUp or LinkRefused follows within 3 s, the lookup of a name included.
+
+        A member that does not know the swarm's latest key is dialed again with an earlier one, and has 3 s once more.
+
+        No event follows if `peer` is up or being dialed already. connect_s: timeout of the TCP connection alone.
+        """
+        if peer in self._dialed or self.is_up(peer):
+            return
+        try:
+            if peer == self.key:
+                raise NetworkError("this key is our own")
+            if refused_s := self._intake.guard.refused_for(peer, self._clock()):
+                raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
+            if len(self._dialed) >= LINKS_DIALED_MAX:
+                raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
+            hello = make_hello(self._permit_for(peer), self.key, peer, self._spec, self.address)
+            numbers = self._names.look_up(tcp.checked_address(address))
+            link = DialedLink(
+                self._context,
+                self._poller,
+                self._keys,
+                peer,
+                address,
+                numbers,
+                hello,
+                self._intake,
+                self._clock(),
+                is_member=self._keys_of_swarm is not None,
+                connect_s=connect_s,
+                detour=self._detour,
+            )
+        except (NetworkError, zmq.ZMQError) as error:
+            self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", str(error)))
+            return
+        self._dialed[peer] = link
+
+    def try_address(self, peer: bytes, address: str) -> None:
+        """Test whether `peer` answers at `address`, without a link. AddressTried follows within 3 s."""
+        try:
+            if len(self._trials) >= TRIALS_MAX:
+                raise NetworkError(f"{TRIALS_MAX} addresses are being tried already")
+            numbers = self._names.look_up(tcp.checked_address(address))
+            trial = Trial(self._context, self._poller, self._keys, peer, address, numbers, self._clock(), self._detour)
+        except (NetworkError, zmq.ZMQError):
+            self._inputs.append(AddressTried(peer, address, "CANNOT_DIAL"))
+            return
+        self._trials.append(trial)
+        self.wake()  # an IP address needs no lookup: `poll` can go on at once
+
+    def hang_up(self, peer: bytes) -> None:
+        """Close every link with `peer`; queued messages get half a second to be sent. LinkDown follows if it was up."""
+        self._end_links(peer, LINGER_S, "we hung up")
+
+    def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
+        """Queue 1 frame (control) or 2 (payload). False: `peer` is not up, or its queue is full."""
+        dialed = self._dialed.get(peer)
+        if dialed is not None and dialed.is_up:
+            is_queued = dialed.send(frames)
+        elif self._listener is not None and self._listener.is_up(peer):
+            is_queued = self._listener.send(peer, frames)
+        else:
+            return False
+        if is_queued:
+            self._ledger.record("sent", kind, message_bytes(frames))
+        return is_queued
+
+    def close(self) -> None:
+        """Close all links and sockets; queued messages get half a second to be sent. A second call does nothing."""
+        for trial in self._trials:
+            trial.close()
+        self._trials.clear()
+        for peer in list(self._dialed):
+            self._drop_dialed(peer, LINGER_S if self._dialed[peer].is_up else 0)
+        if self._listener is not None:
+            self._listener.close(LINGER_S)
+            self._listener = None
+        self._context.term()
+        self._wake_reader.close()
+        self._wake_writer.close()
+
+    # What the live loop calls
+
+    def poll(self, timeout_s: float) -> list[WireEvent]:
+        """What has happened since the last call, in order. Waits for the first event, `timeout_s` at most."""
+        self._cut_off_floods()
+        ready = dict(self._poller.poll(self._wait_ms(timeout_s)))
+        for fd in [fd for fd in self._watched if fd in ready]:
+            self._watched[fd]()
+        now = self._clock()
+        if self._listener is not None:
+            if self._listener.zap in ready:
+                self._listener.answer_zap(now)
+            if self._listener.socket in ready or self._listener.monitor in ready:
+                self._take(self._listener.read(now))
+            self._take(self._listener.on_time(now))
+        for link in list(self._dialed.values()):
+            if link.socket in ready or link.monitor in ready:
+                self._take(link.read(now))
+            if not link.is_over:
+                self._take(link.on_time(now))
+            if link.is_over:
+                self._drop_dialed(link.peer, 0)
+                if self._keys_refused[link.peer]:
+                    self.dial(link.peer, link.address)
+        for trial in list(self._trials):
+            if (tried := trial.outcome(now)) is not None:
+                self._trials.remove(trial)
+                trial.close()
+                self._inputs.append(tried)
+        if now >= self._addresses_at:
+            self._check_addresses(now)
+        dropped = [FramesDropped(*source, count) for source, count in self._drops.items()]
+        inputs, self._inputs = self._inputs + dropped, []
+        self._drops.clear()
+        return inputs
+
+    def wake(self) -> None:
+        """Make `poll` return now. Any thread may call this, even after `close`."""
+        with contextlib.suppress(OSError):  # closed, or full of earlier wakes, which do as well
+            self._wake_writer.send(b"!")
+
+    def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
+        """Have `poll` call `on_readable` whenever `fd` can be read, its end included."""
+        self._watched[fd] = on_readable
+        self._poller.register(fd, zmq.POLLIN)
+
+    def put_back(self, inputs: Sequence[WireEvent]) -> None:
+        """Have the next `poll` return these first: for code that polls before the engine does."""
+        self._inputs[:0] = inputs
+
+    def on_useless(self, peer: bytes, code: str, wire_bytes: int) -> None:
+        """A message that `poll` returned turned out to be useless, for the reason `code`. Too many end the link."""
+        self._intake.guard.on_useless(peer, code, wire_bytes)
+
+    def ban(self, peer: bytes) -> None:
+        """Close every link with this key, and never let it in again."""
+        if self._listener is not None:
+            self._listener.ban(peer)
+        self.hang_up(peer)
+
+    def is_up(self, peer: bytes) -> bool:
+        return self._links_up[peer] > 0
+
+    def welcome_from(self, peer: bytes) -> Welcome | None:
+        """The welcome that `peer` answered our dial with, if that link is still there."""
+        link = self._dialed.get(peer)
+        return link.welcome if link is not None else None
+
+    def _take(self, happened: Iterable[WireEvent]) -> None:
+        """Pass on only a peer's first LinkUp and last LinkDown, and add up what was dropped."""
+        for event in happened:
+            match event:
+                case LinkRefused(peer=peer, code=code, dialed=True):
+                    if code not in OTHER_KEY_CODES or not self._turn_key(peer):  # else it is dialed again at once
+                        self._keys_refused.pop(peer, None)
+                        self._inputs.append(event)
+                case LinkUp(peer=peer):
+                    self._keys_refused.pop(peer, None)
+                    self._links_up[peer] += 1
+                    if self._links_up[peer] == 1:
+                        self._inputs.append(event)
+                case LinkDown(peer=peer):
+                    self._links_up[peer] -= 1
+                    if not self._links_up[peer]:
+                        del self._links_up[peer]
+                        self._inputs.append(event)
+                case FramesDropped(peer=source, code=code, count=count):
+                    self._drops[source, code] += count
+                    self.dropped[code] += count
+                case _:
+                    self._inputs.append(event)
+
+    def _cut_off_floods(self) -> None:
+        for verdict in self._intake.guard.judge(self._clock()):
+            self._end_links(verdict.peer, 0, verdict.why)
+            self._inputs.append(PeerCutOff(verdict.peer, verdict.why, verdict.refused_s))
+
+    def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
+        if peer in self._dialed:
+            self._drop_dialed(peer, linger_s)
+        if self._listener is not None:
+            self._listener.hang_up(peer, self._clock(), linger_s)
+        if self._links_up.pop(peer, 0):
+            self._inputs.append(LinkDown(peer, reason))
+
+    def _check_addresses(self, now: float) -> None:
+        self._addresses_at = now + ADDRESSES_EVERY_S
+        address = self._address_of(self._listener) if self._listener is not None else ""
+        if address not in ("", self.address) and not address.startswith("127."):  # all it has while it is offline
+            self.address = address
+            self._inputs.append(AddressChanged(address))
+
+    @staticmethod
+    def _address_of(listener: Listener) -> str:
+        return joined(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
+
+    def _drop_dialed(self, peer: bytes, linger_s: float) -> None:
+        self._dialed.pop(peer).close(linger_s, self._clock())
+
+    def _wait_ms(self, timeout_s: float) -> int:
+        if self._inputs:
+            return 0
+        deadlines = [link.deadline for link in self._dialed.values() if not link.is_up]
+        deadlines += [trial.deadline for trial in self._trials]
+        if self._listener is not None:
+            deadlines.append(self._listener.next_deadline())
+        until_s = min(deadlines, default=math.inf) - self._clock()
+        return math.ceil(1000 * max(0.0, min(timeout_s, until_s, WAIT_S_MAX)))
+
+    def _turn_key(self, peer: bytes) -> bool:
+        """`peer` does not know the key that we dialed it with. Is there an earlier one to try?"""
+        self._keys_refused[peer] += 1
+        return self._keys_of_swarm is not None and self._keys_refused[peer] < len(self._keys_of_swarm.keys_for(peer))
+
+    def _permit_for(self, peer: bytes) -> Permit:
+        if self._keys_of_swarm is not None:
+            keys = self._keys_of_swarm.keys_for(peer)[self._keys_refused[peer] :]
+            key = keys[0] if keys else self._keys_of_swarm.key  # `peer` may have been banned since
+            return mint_permit(key, valid_for_s=MEMBER_PERMIT_S, now=self._wall_clock())
+        if self._permit is None:
+            raise NetworkError("no ticket: this node belongs to no swarm yet")
+        return self._permit
+
+    def _admit(self) -> None:
+        if self._listener is not None and self._keys_of_swarm is not None:
+            file_hash = spec_hash(without_owner(self._spec))
+            verifier = HelloVerifier(self._keys_of_swarm, self.key, spec_hash(self._spec), self._wall_clock, file_hash)
+            self._listener.admit(verifier, self._spec)

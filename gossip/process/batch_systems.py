@@ -1,0 +1,311 @@
+"""Asks a cluster's batch system, Slurm or PBS: submits jobs, lists them, has them leave, and cancels them.
+
+It runs on the login node, and in the jobs themselves. What differs between the systems stands in SYSTEMS. All jobs of a
+swarm have one name, by which they are found again; each has the number of its node.
+
+Commands of the user's own queue get one job each (apps/queue/backends.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from gossip.process.refusal import Refusal
+
+ANSWER_WITHIN_S = 50.0  # for a busy controller; the machine that deploys gives up after a minute of silence
+IDS_MAX = 100  # jobs named on one command line
+
+
+class BatchJob(NamedTuple):
+    """A job that waits or runs."""
+
+    id: str  # as the system's commands take it
+    number: int  # of its node: 3 for n3
+    is_waiting: bool
+    reason: str = ""  # why it waits
+    began: str = ""  # when it started: text that sorts by time
+    host: str = ""  # where it runs
+    limit_s: float = 0.0  # how long it may run; 0 where the list does not tell
+
+
+class System(NamedTuple):
+    """One batch system. Its commands take job ids as further words."""
+
+    title: str
+    submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
+    leave: tuple[str, ...]  # sends a signal after which the node has all the time it needs to save
+    is_leave_repeated: bool  # the signal is lost where the node is still starting, and does nothing the second time
+    cancel: tuple[str, ...]  # ends the job, soon also by SIGKILL
+    requeue: tuple[str, ...]  # lets a running job begin again later; () where only operators may
+    takes_arrays: bool  # one submission for many nodes
+    jobs: Callable[[str], list[BatchJob]]  # those of this name
+    errors: tuple[tuple[str, str, str], ...]  # (pattern of its error, code, what to do)
+    run: tuple[str, ...]  # runs a job that prints here, and ends with this command; () where we have none
+    # How a command is told of the job around it:
+    own_id: str  # the variable with the job's id
+    variables: re.Pattern[str]  # those that describe it
+    state: tuple[str, ...]  # prints the state of the job whose id follows
+    is_running: re.Pattern[str]  # in what that prints, while the job runs
+
+
+def jobs_of(system: str, name: str) -> dict[int, BatchJob]:
+    """The jobs of this name, by their nodes' numbers. Of two with one number, the one that runs."""
+    found = sorted(SYSTEMS[system].jobs(name), key=lambda job: not job.is_waiting)
+    return {job.number: job for job in found}
+
+
+def address_of(system: str, host: str) -> str:
+    """Where others reach a machine that the list of jobs names. Slurm may have an address besides the name."""
+    if system == "slurm":
+        told = ask("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
+        if found := re.search(r"\bNodeAddr=(\S+)", told):
+            return found[1]
+    return host
+
+
+def tell(system: str, words: Sequence[str], jobs: Sequence[BatchJob]) -> None:
+    """Call one of the system's commands for these jobs. Some may have ended meanwhile: that is no error."""
+    for start in range(0, len(jobs), IDS_MAX):
+        ask(system, [*words, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
+
+
+def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None = None, is_strict: bool = True) -> str:
+    """What a command of the batch system prints. Raises Refusal where it fails, or is not there.
+
+    given: its standard input. folder: to run it in. is_strict: False takes what it prints, even if it fails.
+    """
+    command = [*command_of(system, words[0]), *words[1:]]
+    try:
+        result = subprocess.run(
+            command,
+            input=given,
+            capture_output=True,
+            cwd=folder,
+            text=True,
+            errors="replace",
+            timeout=ANSWER_WITHIN_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise Refusal(
+            "queue is down", f"{words[0]} there gave no answer in {ANSWER_WITHIN_S:.0f} s; try again"
+        ) from error
+    if result.returncode and is_strict:
+        raise refusal(system, words[0], result.stderr or result.stdout)
+    return result.stdout
+
+
+def refusal(system: str, command: str, text: str) -> Refusal:
+    """The error of a command that failed: what it said, and what to do. text: its error output."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()] or ["it gave no reason"]
+    for pattern, code, advice in SYSTEMS[system].errors:
+        if said := next((line for line in lines if re.search(pattern, line, re.I)), ""):
+            return Refusal(code, f"{_plain(said)}; {advice}")
+    return Refusal("queue", f"{command} there failed: {_plain(lines[-1])}")
+
+
+def _plain(line: str) -> str:
+    """An error without the words that each one begins with."""
+    return re.sub(r"^(\w+: )?(error: )?((Batch )?job submission failed: )?", "", line)
+
+
+def command_of(system: str, name: str) -> list[str]:
+    """The words that call a command. Where only logins know its folder, the user's login shell calls it.
+
+    Raises Refusal where it is not there.
+    """
+    if shutil.which(name):
+        return [name]
+    shell = pwd.getpwuid(os.getuid()).pw_shell or "/bin/sh"
+    if shell.rpartition("/")[2] in ("sh", "bash", "dash", "ksh", "zsh"):
+        call = [shell, "-lc", '"$@"', shell]
+        seen = subprocess.run(
+            [*call, "command", "-v", name], stdin=subprocess.DEVNULL, capture_output=True, check=False
+        )
+        if seen.returncode == 0:
+            return [*call, name]
+    title = SYSTEMS[system].title
+    raise Refusal("no queue", f"no {name} there; name the login node of a cluster with {title}, or load it in .profile")
+
+
+# -- The job around us ------------------------------------------------------------------------------------
+
+
+def without_lost_ones(variables: Mapping[str, str], is_elsewhere: bool = False) -> dict[str, str]:
+    """The variables of a command, without those of a cluster's job that it is no part of.
+
+    A later srun or mpirun that finds them attaches to that job, which is over by then. is_elsewhere: the command gets a
+    job of its own.
+    """
+    found = dict(variables)
+    for name, system in SYSTEMS.items():
+        if system.own_id in found and (is_elsewhere or not _is_ours(name, found[system.own_id])):
+            found = {name: value for name, value in found.items() if not system.variables.match(name)}
+    return found
+
+
+def _is_ours(name: str, job: str) -> bool:
+    """Whether this process was started within that job, which still runs."""
+    system = SYSTEMS[name]
+    if os.environ.get(system.own_id) != job:
+        return False
+    with contextlib.suppress(Refusal):
+        return system.is_running.search(ask(name, [*system.state, job], is_strict=False)) is not None
+    return False
+
+
+# -- Slurm: sbatch(1), squeue(1), scancel(1) and scontrol(1), 22.05 ------------------------------------------
+
+
+# Why a job waits, for a person. Most other reasons say it themselves; squeue(1) has them all.
+SLURM_REASONS = {
+    "Resources": "no machine is free",
+    "Priority": "other jobs are ahead of it",
+    "BeginTime": "Slurm makes a requeued job wait for two minutes",
+    "JobArrayTaskLimit": "its job array already runs as many jobs as allowed",
+    "PartitionTimeLimit": "it asks for more hours than its partition allows: down, lower hours=, up",
+    "PartitionNodeLimit": "it asks for more than its partition allows: down, lower cpus=, up",
+    "PartitionConfig": "it asks for more than its partition allows: down, lower cpus= or mem=, up",
+    "BadConstraints": "no machine offers what it asks for: down, change constraint=, up",
+    "None": "the scheduler has not considered it yet",
+}
+
+
+def _slurm_jobs(name: str) -> list[BatchJob]:
+    words = ["squeue", "--noheader", "--array", f"--user={os.getuid()}", f"--name={name}", "--format=%i|%K|%t|%S|%N|%r"]
+    found = []
+    for line in ask("slurm", words).splitlines():
+        job, number, state, began, host, reason = [*(part.strip() for part in line.split("|", 5)), *[""] * 5][:6]
+        if number.isdigit():
+            is_waiting = state == "PD"
+            why = SLURM_REASONS.get(reason, reason) if is_waiting else ""
+            found.append(BatchJob(job, int(number), is_waiting, why, began, host))
+    return found
+
+
+SLURM_ERRORS = (
+    (r"[Ii]nvalid partition", "no partition", "`sinfo -s` there lists them: say which with partition="),
+    (r"account or account/partition", "no account",
+     "`sacctmgr show associations user=$USER` there lists yours: say which with account="),
+    (r"[Ii]nvalid qos", "no qos", "`sacctmgr show qos` there lists them: say which with qos="),
+    (r"accounting/QOS policy|(QOS|Assoc)\w*Limit", "over the limit",
+     "you may have fewer jobs, cores or hours there: lower count=, cpus= or hours="),
+    (r"time limit is", "over the limit", "`sinfo -o '%P %l'` there shows how long a job may take: lower hours="),
+    (r"configuration is not available|feature|memory spec", "no such machine",
+     "no compute node offers that: lower cpus= or mem=, or change constraint="),
+    (r"not permitted|[Pp]ermission denied", "not allowed", "ask its administrators, or change partition="),
+    (r"contact slurm controller|timed out", "queue is down", "try again later"),
+)  # fmt: skip
+
+
+# -- PBS: qsub(1B), qselect(1B), qstat(1B), qsig(1B) and qdel(1B) of Torque and of PBS Professional ----------
+
+
+def _pbs_jobs(name: str) -> list[BatchJob]:
+    ids = ask("pbs", ["qselect", "-u", pwd.getpwuid(os.getuid()).pw_name]).split()
+    found = []
+    for start in range(0, len(ids), IDS_MAX):  # -t: the jobs of an array one by one
+        found += pbs_jobs_in(ask("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name)
+    return found
+
+
+def pbs_jobs_in(text: str, name: str) -> list[BatchJob]:
+    """The jobs of this name in the output of `qstat -f`, where a long value goes on in lines that begin with a tab."""
+    return [job for entry in re.split(r"^Job Id:", text, flags=re.M)[1:] for job in _pbs_job(entry, name)]
+
+
+def _pbs_job(entry: str, name: str) -> Iterator[BatchJob]:
+    """The job, if it has this name, waits or runs, and is the job of one node."""
+    first, _, rest = entry.replace("\n\t", "").partition("\n")
+    fields = dict(re.findall(r"^\s+([\w.]+) = (.*)$", rest, re.M))
+    state, has_begun = fields.get("job_state", ""), fields.get("stime") or fields.get("start_time", "")
+    number = re.search(r"\[(\d+)\]", first) or re.search(r"\bGOSSIP_NODE=(\d+)", fields.get("Variable_List", ""))
+    if not number or not fields.get("Job_Name", "").startswith(name) or state not in tuple("QHWTRSUE"):
+        return
+    is_waiting = state in tuple("QHWT")
+    yield BatchJob(
+        first.strip(),
+        int(number[1]),
+        is_waiting,
+        fields.get("comment", "") if is_waiting else "",
+        _sortable(has_begun),
+        re.split(r"[/:+]", fields.get("exec_host", ""))[0],
+        _seconds(fields.get("Resource_List.walltime", "")),
+    )
+
+
+def _sortable(date: str) -> str:
+    """A date as PBS writes it, Thu Feb 22 14:27:48 2018, as 2018-02-22T14:27:48."""
+    try:
+        return time.strftime("%Y-%m-%dT%H:%M:%S", time.strptime(date))
+    except ValueError:
+        return ""
+
+
+def _seconds(duration: str) -> float:
+    """Seconds of HH:MM:SS; 0 for ""."""
+    seconds = 0
+    for part in re.findall(r"\d+", duration):
+        seconds = 60 * seconds + int(part)
+    return seconds
+
+
+PBS_ERRORS = (
+    (r"[Uu]nknown queue|cannot locate queue", "no partition", "`qstat -Q` there lists them: say which with queue="),
+    (r"[Aa]ccount", "no account", "its administrators know yours: say which with account="),
+    (r"[Ee]xceed|[Vv]iolates|[Mm]aximum number", "over the limit",
+     "`qstat -Qf` there shows what a queue allows: lower count=, ppn=, mem= or hours="),
+    (r"[Uu]nauthorized|not allowed|[Aa]ccess to queue", "not allowed", "ask its administrators, or change queue="),
+    (r"cannot connect|[Cc]onnection refused|not responding", "queue is down", "try again later"),
+)  # fmt: skip
+
+SYSTEMS = {
+    "slurm": System(
+        title="Slurm",
+        submit=("sbatch", "--parsable"),
+        leave=("scancel", "--quiet", "--batch", "--signal=TERM"),  # to the job's first process: that is the node
+        is_leave_repeated=False,
+        cancel=("scancel", "--quiet"),
+        requeue=("scontrol", "requeue"),
+        takes_arrays=True,
+        jobs=_slurm_jobs,
+        errors=SLURM_ERRORS,
+        run=("srun", "--unbuffered"),
+        own_id="SLURM_JOB_ID",
+        # srun(1), salloc(1) and sbatch(1): what stays are the user's own settings, none of which describes a job.
+        variables=re.compile(
+            r"(SLURMD?|SRUN|PMI|PMIX)_"
+            r"(?!(CONF|CLUSTERS|ACCOUNT|PARTITION|QOS|RESERVATION|CONSTRAINT|WCKEY|MPI_TYPE|TIME_FORMAT)$)"
+        ),
+        state=("squeue", "--noheader", "--format=%t", "--jobs"),
+        is_running=re.compile(r"^\s*R\b", re.M),
+    ),
+    "pbs": System(
+        title="PBS",
+        submit=("qsub",),
+        # To all processes of the job. The first one is a shell that is not ours, and PBS kills the others as soon as
+        # that ends: so it must be a signal that a shell survives, and SIGTERM is none.
+        leave=("qsig", "-s", "SIGURG"),
+        is_leave_repeated=True,
+        cancel=("qdel",),
+        requeue=(),
+        takes_arrays=False,  # Torque and PBS Professional write them differently, and the latter none of one job
+        jobs=_pbs_jobs,
+        errors=PBS_ERRORS,
+        run=(),
+        own_id="PBS_JOBID",
+        # qsub(1B); pbs.conf(8B) has the ones that stay.
+        variables=re.compile(r"PBS_(?!(CONF_FILE|DEFAULT|SERVER|EXEC|HOME|PRIMARY|SECONDARY)$)"),
+        state=("qstat", "-f"),
+        is_running=re.compile(r"^\s*job_state = R\b", re.M),
+    ),
+}

@@ -1,0 +1,89 @@
+"""Has programs outlive the login that starts them, also where systemd-logind ends all that a login has started.
+
+With KillUserProcesses=yes (logind.conf(5)) it ends the scope of a login with every process in it. A process stays in a
+scope of the user's own manager, which itself stays if the user "lingers" (loginctl(1), systemd-run(1)).
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from gossip.process.refusal import Refusal
+
+ASK_WITHIN_S = 30.0
+SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
+OUTLIVING = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
+
+
+def is_in_a_login(groups: str) -> bool:
+    """Whether a process belongs to a login. groups: its /proc/PID/cgroup."""
+    return re.search(r"/session-[^/\n]+\.scope(/|$)", groups, re.MULTILINE) is not None
+
+
+def are_ended_at_logout(settings: str, user: str) -> bool:
+    """Whether a user's processes end with the login. settings: `loginctl show-session` of no session, so of logind."""
+    known = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
+    kills, only, spared = (known.get(name, "") for name in SETTINGS)
+    return kills == "yes" and user not in (spared or "root").split() and (not only or user in only.split())
+
+
+def words_to_outlive_the_login() -> list:
+    """What to put before a command so that it goes on after the logout: nothing, on most hosts.
+
+    Raises Refusal where it cannot.
+    """
+    try:
+        groups, user = Path("/proc/self/cgroup").read_text(), pwd.getpwuid(os.getuid()).pw_name
+    except (OSError, KeyError):  # no Linux, or a user without a name
+        return []
+    asked = [word for name in SETTINGS for word in ("--property", name)]
+    if not is_in_a_login(groups) or not are_ended_at_logout(_output("loginctl", "show-session", *asked), user):
+        return []
+    ends = f"when {user} logs out, it ends everything that {user} has started (KillUserProcesses=yes in logind.conf)"
+    try:
+        if "Linger=yes" not in _output("loginctl", "show-user", user, "--property", "Linger").splitlines():
+            _do("loginctl", "enable-linger", user)
+    except OSError as error:
+        advice = f"an administrator can change that: sudo loginctl enable-linger {user}"
+        raise Refusal("logout", f"{ends}, and {user} may not change that ({error}); {advice}") from error
+    try:
+        _do(*OUTLIVING, "true")
+    except OSError as error:
+        advice = f"an administrator can change that: KillExcludeUsers=root {user} in logind.conf"
+        raise Refusal("logout", f"{ends}, and has no systemd-run --user ({error}); {advice}") from error
+    return list(OUTLIVING)
+
+
+def outliving(what: str) -> list:
+    """The same for what is started all the same: where nothing helps, this says that it will end."""
+    try:
+        return words_to_outlive_the_login()
+    except Refusal as refusal:
+        print(f"gossip: {what} will not go on when you log out of this machine: {refusal}", file=sys.stderr)
+        return []
+
+
+def _do(*words: str) -> str:
+    """Run a command, and return its output. Raises OSError with the last line of its errors."""
+    try:
+        done = subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=ASK_WITHIN_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise OSError(f"{words[0]} does not answer") from error
+    if done.returncode:
+        raise OSError((done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1])
+    return done.stdout
+
+
+def _output(*words: str) -> str:
+    """What a command prints; "" where it fails, as without systemd."""
+    try:
+        return _do(*words)
+    except OSError:
+        return ""

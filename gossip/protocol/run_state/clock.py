@@ -1,0 +1,314 @@
+"""The swarm's clock: one member's estimate of the samples that all members have trained on, and of the run time.
+
+The samples are a grow-only sum: each member raises its own count, the counts travel with the membership, and those of
+members that died or left remain. Late news only makes the sum late. Only finished steps count. Two rules keep a liar
+from moving it. What others claim is believed as far as it is possible (contributions.py). And a clock that deviates
+from the median of the others' clocks is drawn towards it: it runs at most twice and at least half as fast as the swarm
+trains, and never back. It is left alone where one step per member explains the difference: steps may take a minute.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from gossip.protocol.interface.messages import COUNT_MAX, Phase
+from gossip.protocol.members.member import is_stepping
+from gossip.protocol.members.membership import Member, Membership, is_trained
+from gossip.protocol.run_state.contributions import ASKED, PLAUSIBLE, Contributions, lower_median
+from gossip.protocol.run_state.speed import Speed
+
+ADVANCE_EVERY_S = 0.1  # between two recounts
+# In a larger swarm recounts are rarer, down to one per second. Medians are then of ASKED random members.
+ADVANCE_EVERY_S_MAX = 1.0
+DEAD_BAND_S = 0.5  # seconds of the swarm's work: a clock closer than this to the median follows its own sum
+RUN_DEAD_BAND_S = 0.3  # the same for the run time: the age of a first-hand reading, a recount and a one-way delay
+# Speed, as a share of the swarm's, at which a clock near the median returns to its own sum. Otherwise what late news
+# took from it while a swarm of 64 formed would be missing for good (2 % at 60 s).
+RETURN = 0.1
+# Among fewer reports than MAJORITY a lie can decide. A newcomer that began with so few publishes no clock for up to
+# PROVISIONAL_S, and sets it anew if later reports differ by more than that.
+MAJORITY, PROVISIONAL_S = 3, 5.0
+FIRST_READING_S = 1.0  # well before PROVISIONAL_S: a newcomer that met a liar first has to hear of another clock
+
+
+class SwarmClock:
+    """One member's clock: call `begin` when it starts to train, and `advance` as time passes. Never goes back."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self._speed = Speed()
+        self._others = Contributions(membership)
+        self._samples = 0.0
+        self._reported = 0.0  # the same without those that our trainer has probably made since its last report
+        self._run_s = 0.0
+        self._offset = 0.0  # of the sum: what was done before our clock began to count
+        self._correction = 0.0  # of the sum, by the median, so far
+        self._own_base = 0
+        self._every_s = ADVANCE_EVERY_S
+        self._swarm_per_s = 0.0
+        self._floor = (0.0, 0.0)  # samples and run time that were read before a restart
+        self._without_own: float | None = None  # of these samples, what our own count has no part in
+        self.has_begun = False
+        self._begun_at = 0.0
+        self._begun_from = 0  # how many reports the clock began with
+        self.is_provisional = False  # too few reports yet, see MAJORITY
+        self._is_stepping = False
+        self._paused_at: float | None = None
+        self._resumed_at = -math.inf
+        self._at = 0.0
+
+    @property
+    def samples(self) -> float:
+        return self._samples
+
+    def has_reached(self, samples: int) -> bool:
+        """Have so many been trained on? Our own count only once they are reported: the trainer may have stalled."""
+        return (self._reported if self.has_begun else self._samples) >= samples
+
+    @property
+    def run_s(self) -> float:
+        """How long the run has gone on, without pauses."""
+        return self._run_s
+
+    def samples_per_s(self, now: float) -> float:
+        """Returns the speed of the whole swarm. In a small one a member of unknown speed counts as fast as we are."""
+        members, own = self._membership.members, self._speed.per_s(now)
+        if len(members) > ASKED:
+            return self._swarm_per_s
+        return own + sum(self._others.believed_rate(m) or own for m in members.values() if is_stepping(m))
+
+    def samples_by(self, now: float) -> float:
+        """Returns an estimate of `samples` at `now`, without a recount."""
+        return self._samples + (now - self._at) * self._swarm_per_s
+
+    @property
+    def possible_per_s(self) -> float:
+        """How many samples one member can process per second, at most; 0 while nobody can say."""
+        return PLAUSIBLE * self._others.ordinary_per_s
+
+    def status_fields(self, now: float) -> dict[str, Any]:
+        """Returns the clock's fields of our status. `swarm_samples` is 0 while the clock has no reading.
+
+        It is at least 1 after FIRST_READING_S: the first step may take a minute, and newcomers need somebody's clock.
+        """
+        if not self.has_begun:
+            return {"swarm_samples": min(int(self._samples), COUNT_MAX), "run_s": self._run_s}
+        has_reading = not (self.is_provisional or (self._is_stepping and self._others.are_unjudged))
+        reading = max(int(self._samples), int(self._run_s > FIRST_READING_S)) if has_reading else 0
+        swarm = {"swarm_samples": min(reading, COUNT_MAX), "run_s": self._run_s}
+        rate = self._speed.per_s(now) if self._is_stepping else 0.0
+        return swarm | {"samples": self._speed.samples, "samples_per_s": min(rate, 1e11)}
+
+    def told(self) -> tuple[float, float] | None:
+        """Returns the lower medians of the trained members' samples and run times; None without such members."""
+        trained = self._trained()
+        if not trained:
+            return None
+        samples = lower_median(member.status.swarm_samples for member in trained)
+        return samples, lower_median(member.status.run_s for member in trained)
+
+    # -- Inputs ----------------------------------------------------------------------------------------
+
+    def begin(self, own_samples: int, now: float) -> None:
+        """Sets the clock to the lower median of the trained members' clocks, or to its own last reading without any.
+
+        The same reports are the entries' bases, so nothing counts twice. Another `begin` never sets the clock back.
+        """
+        if self.has_begun:
+            self._floor = self._samples, self._run_s
+        elif self._without_own is not None:  # the checkpoint knows our own count, which the clock had only guessed
+            saved, exact = self._floor[0], self._without_own + own_samples
+            self._floor = exact, self._floor[1]
+            self._samples = self._samples if self._samples > saved else exact
+        self._speed.restart(own_samples, now)
+        self._take_over(now)
+        self.has_begun = self._is_stepping = True
+        self.is_provisional = 0 < self._begun_from < MAJORITY
+        self._at = self._begun_at = now
+
+    def _take_over(self, now: float) -> None:
+        trained = self._trained()
+        self._begun_from = len(trained)
+        rates = self._rates(self._membership.panel(ASKED), now, own=self.has_begun)
+        told = [rate for rate in rates if rate > 0]
+        self._speed.initial_per_s = lower_median(told) if len(told) > 1 else 0.0  # a single one may be a lie
+        self._others.ordinary_per_s = lower_median(rates) if len(rates) > 1 else 0.0
+        if trained:
+            self._run_s = self._others.run_s = max(self._floor[1], self._run_s_of(trained, now))
+            swarm_per_s = sum(map(self._others.believed_rate, trained))
+            self._samples = max(self._floor[0], lower_median(self._read(trained, swarm_per_s, now)))
+            self._others.begin_anew(now)
+        else:  # what we last heard, from members that are gone by now
+            self._samples, self._run_s = max(self._floor[0], self._samples), max(self._floor[1], self._run_s)
+            self._others.run_s = self._run_s
+            self._others.begin(now)
+        self._offset, self._reported = self._samples - self._others.samples, self._samples
+        self._correction, self._own_base = 0.0, self._speed.samples
+
+    def _correct_start(self, now: float) -> None:
+        """Sets a newcomer's clock anew where it began with the reports of one or two members and others differ."""
+        reports = self._trained()
+        if len(reports) > self._begun_from:
+            off_s = abs(self._run_s - self._run_s_of(reports, now))
+            off = abs(self._samples - lower_median(m.status.swarm_samples for m in reports))
+            if off_s > PROVISIONAL_S or off > 2 * PROVISIONAL_S * self._swarm_per_s + self._under_way(reports):
+                self._take_over(now)
+        self.is_provisional = len(reports) < MAJORITY and now < self._begun_at + PROVISIONAL_S
+
+    def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
+        """step_samples: how many of them belong to one step; 0 if that is unknown."""
+        self._speed.on_count(own_samples, now, step_samples)
+
+    @property
+    def has_long_steps(self) -> bool:
+        """Is each of our steps worth a recount?"""
+        return self._speed.has_long_steps
+
+    def stop(self) -> None:
+        """This node trains no more."""
+        self._is_stepping = False
+
+    def pause(self, now: float) -> None:
+        """Stops the run time and the count of our own samples until `resume`."""
+        self.advance(now, at_once=True)
+        self._speed.initial_per_s = self._speed.per_s(now)
+        self._is_stepping, self._paused_at = False, now
+
+    def resume(self, now: float) -> None:
+        if self._paused_at is None:
+            return
+        self.advance(now, at_once=True)
+        self._speed.restart(self._speed.samples, now)
+        self._is_stepping, self._paused_at, self._resumed_at = True, None, now
+
+    def advance(self, now: float, at_once: bool = False) -> bool:
+        """Recounts if it is time to, or `at_once`. Returns whether it did."""
+        elapsed_s = now - self._at
+        if elapsed_s < self._every_s and not at_once:
+            return False
+        self._at = now
+        crowd = len(self._membership.members) / ASKED
+        self._every_s = min(ADVANCE_EVERY_S_MAX, ADVANCE_EVERY_S * max(1.0, crowd))
+        if not self.has_begun:
+            self._follow_others()
+            return True
+        asked = self._membership.panel(ASKED)
+        trained = [member for member in asked if has_reading(member)]
+        self._advance_run(trained, elapsed_s, now)
+        self._others.run_s = self._run_s
+        self._others.judge_by(lower_median(self._rates(asked, now, own=True)), elapsed_s, self._is_stepping)
+        if self.is_provisional:
+            self._correct_start(now)
+        self._advance_samples(trained, elapsed_s, now)
+        return True
+
+    # -- Samples ---------------------------------------------------------------------------------------
+
+    def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
+        own = self._speed.samples - self._own_base
+        guess, swarm_per_s = (self._speed.since_report(now), self._speed.per_s(now)) if self._is_stepping else (0, 0.0)
+        self._others.count(elapsed_s, now)
+        total = own + self._others.samples  # including members that we only met before a restart
+        swarm_per_s += self._others.per_s
+        here = max(self._samples, self._offset + self._correction + total + guess)
+        median = lower_median((here, *self._read(trained, swarm_per_s, now)))
+        self._swarm_per_s = swarm_per_s
+        done = swarm_per_s * elapsed_s
+        correction = _correction_to(here, median, DEAD_BAND_S * swarm_per_s + self._under_way(trained), done)
+        self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
+        reported = self._offset + self._correction + total
+        self._reported, self._samples = max(self._reported, reported), max(self._samples, reported + guess)
+
+    def _read(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
+        """Returns what the clocks of these members read now."""
+        return [_reading(m) + self._others.age_s(m, now) * swarm_per_s for m in trained]
+
+    def _under_way(self, trained: list[Member]) -> float:
+        """Returns the samples of one step of each member, by which right clocks may differ: news of a step takes time.
+
+        By the lower median of their steps, so that one member cannot excuse any difference.
+        """
+        steps = [m.status.samples / m.status.step for m in trained if m.status.step > 0]
+        return (self._membership.members.living + 1) * lower_median(steps)
+
+    def _rates(self, asked: list[Member], now: float, own: bool) -> list[float]:
+        """Returns the reported speeds of members that train, with `own` also ours.
+
+        While ours is unknown, as in a first step of a minute, the others' count if they are several: one may lie.
+        """
+        rates = [m.status.samples_per_s for m in asked if is_stepping(m)]
+        if not own or not self._is_stepping:
+            return rates  # a newcomer cannot compare them with its own speed, so those that are still 0 count too
+        if self._speed.is_measured:
+            rates.append(self._speed.per_s(now))
+        known = [rate for rate in rates if rate > 0]
+        return known if self._speed.is_measured or len(known) > 1 else []
+
+    def _trained(self) -> list[Member]:
+        return [m for m in self._membership.panel(ASKED) if has_reading(m)]
+
+    def _follow_others(self) -> None:
+        """Before `begin`: follows the clocks of trained members or, without any, of those that have left."""
+        known = [member for member in self._membership.panel(ASKED) if member.status.phase != Phase.JOINING]
+        trained = self._trained()
+        self._samples = max(self._floor[0], lower_median(m.status.swarm_samples for m in trained or known))
+        self._run_s = max(self._floor[1], lower_median(m.status.run_s for m in trained or known))
+
+    # -- Time ------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def _run_s_of(members: list[Member], now: float) -> float:
+        """Returns the lower median of first-hand run times. If few, the upper quartile of all: relayed ones are low."""
+        first_hand = [member for member in members if member.is_first_hand]
+        if len(first_hand) >= MAJORITY:
+            return lower_median(member.status.run_s + now - member.heard_at for member in first_hand)
+        told = sorted(member.status.run_s + now - member.heard_at for member in members)
+        return told[3 * (len(told) - 1) // 4]
+
+    def _advance_run(self, trained: list[Member], elapsed_s: float, now: float) -> None:
+        """Advances the run time, drawn to the median of what members told us themselves; relayed news is too old."""
+        if self._paused_at is not None:
+            return
+        here = self._run_s + elapsed_s
+        read = [
+            member.status.run_s + now - member.heard_at
+            for member in trained
+            if member.is_first_hand and member.heard_at > self._resumed_at
+        ]
+        correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S, elapsed_s)
+        self._run_s = max(self._run_s, here + correction)
+
+    # -- Checkpoints -----------------------------------------------------------------------------------
+
+    def notes(self) -> dict[str, Any]:
+        """Returns what is needed after a restart, as plain JSON."""
+        exact = {"without_own": self._reported - self._speed.samples} if self.has_begun else {}
+        return {"samples": self._samples, "run_s": self._run_s, **exact, **self._others.notes()}
+
+    def restore(self, notes: Mapping[str, Any]) -> None:
+        """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        self._others.restore(notes)
+        self._floor = self._samples, self._run_s = float(notes["samples"]), float(notes["run_s"])
+        self._without_own = float(notes["without_own"]) if "without_own" in notes else None
+
+
+def has_reading(member: Member) -> bool:
+    """Does this member's clock count? Not while `is_provisional`: it could pass on a liar's reading."""
+    return is_trained(member) and member.status.swarm_samples > 0
+
+
+def _reading(member: Member) -> int:
+    """Returns what the member's clock read: 1 from one without samples means none, see `status_fields`."""
+    status = member.status
+    return 0 if status.swarm_samples == 1 and status.samples == 0 else status.swarm_samples
+
+
+def _correction_to(here: float, median: float, band: float, progress: float) -> float:
+    """Returns what to add to `here` to approach `median`: at most `progress` if behind, at most minus half if ahead."""
+    if median > here + band:
+        return min(median - band - here, progress)
+    if median < here - band:
+        return -min(here - band - median, 0.5 * progress)
+    return 0.0

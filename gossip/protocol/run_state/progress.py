@@ -1,0 +1,192 @@
+"""The progress of a run, from 0 to 1: it sets the learning rate, the times of evaluations, and the end.
+
+A run is limited by samples, by time, or by both; its progress is the larger of the two shares. So a run of ninety
+seconds, too, has all of its forty evaluations and the whole cosine schedule of its learning rate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from gossip.protocol.ending.stopping import Stopping
+from gossip.protocol.interface.messages import Phase
+from gossip.protocol.members.member import is_stepping
+from gossip.protocol.members.membership import Membership
+from gossip.protocol.run_state.clock import SwarmClock
+
+LOOKS = 40  # evaluations per run on held-out samples: the points of the accuracy plot
+
+
+class Progress:
+    """Reads the swarm's clock for the rest of the node, and reports it in our status. Never goes back."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        samples_total: int,
+        time_s: float = math.inf,
+        target_accuracy: float = 0.0,
+        plateau: int = 0,
+    ) -> None:
+        self._membership = membership
+        self.samples_total = samples_total  # the swarm's owner may change it
+        self._time_s = time_s
+        self._clock = SwarmClock(membership)
+        self._stopping = Stopping(membership, target_accuracy, plateau)
+        self._evaluations = 0
+        self._end = ""
+        self._has_stopped = False
+
+    @property
+    def samples(self) -> int:
+        """How many samples all nodes together have trained on."""
+        return int(self._clock.samples)
+
+    @property
+    def run_s(self) -> float:
+        """How long the run has gone on, without pauses."""
+        return self._clock.run_s
+
+    @property
+    def fraction(self) -> float:
+        """0 at the start, 1 at the end. An estimate: where our trainer has stalled, its last steps are made at 1."""
+        return self.share(self.reading)
+
+    def while_all_take(self, samples: int) -> float:
+        """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
+        stepping = sum(map(is_stepping, self._membership.alive()))
+        return (1 + stepping) * samples / self.samples_total
+
+    def while_s(self, seconds: float, now: float) -> float:
+        """Returns by how much `fraction` grows in `seconds`, a short time."""
+        return seconds * max(self._clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
+
+    @property
+    def possible_per_s(self) -> float:
+        """How many samples one member can process per second, at most; 0 while nobody can say."""
+        return self._clock.possible_per_s
+
+    @property
+    def reading(self) -> tuple[float, float]:
+        """The clock as we read it: the swarm's samples, and seconds of run time."""
+        return self._clock.samples, self._clock.run_s
+
+    def told(self) -> tuple[float, float] | None:
+        """Returns the clock as members with a trained model read it (medians); None without any."""
+        return self._clock.told()
+
+    def share(self, reading: tuple[float, float]) -> float:
+        """Returns the progress that belongs to a reading of the clock, by the run's present length."""
+        samples, run_s = reading
+        return min(1.0, max(samples / self.samples_total, run_s / self._time_s))
+
+    @property
+    def end(self) -> str:
+        """Why the run is over, in a few words; "" while it goes on."""
+        return self._end
+
+    @property
+    def is_over(self) -> bool:
+        return bool(self._end)
+
+    @property
+    def may_be_over(self) -> bool:
+        """Is the run over by a newcomer's clock, which has heard too few others to be believed yet?"""
+        return self._clock.is_provisional and not self._end and self.fraction >= 1.0
+
+    @property
+    def wants_end(self) -> bool:
+        """Does this node want the run to end, whatever the others say?"""
+        return bool(self._end or (self._stopping.wish and not self._has_stopped))
+
+    # -- Inputs ----------------------------------------------------------------------------------------
+
+    def begin(self, own_samples: int, now: float) -> None:
+        """This node has a model of the swarm and begins to train: it takes over the swarm's position in the run."""
+        self._clock.begin(own_samples, now)
+        self._end = ""  # judged anew: until now we only knew what others said
+        self._evaluations = max(self._evaluations, self._evaluations_due())
+        self._judge(now)
+
+    def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
+        """Takes the number of samples that our own trainer has processed since the run began, and those of one step."""
+        self._clock.on_steps(own_samples, now, step_samples)
+        by_now = self.share((self._clock.samples_by(now), self._clock.run_s))
+        # At once where an evaluation or the end is due, so that a run of one second, too, ends at the right time.
+        is_due = int(by_now * LOOKS) > self._evaluations or (by_now >= 1.0 and not self._end)
+        self.advance(now, at_once=self._clock.has_long_steps or is_due)
+
+    def on_evaluation(self, accuracy: float, now: float) -> None:
+        """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
+        self._stopping.on_evaluation(accuracy)
+        self._judge(now)
+
+    def advance(self, now: float, at_once: bool = False) -> None:
+        """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
+        if self._clock.advance(now, at_once):
+            self._judge(now)
+
+    def stop(self, now: float) -> None:
+        """This node trains no more: the run is over, or the node leaves."""
+        self._clock.stop()
+        self._has_stopped = True
+        self.tell(now)
+
+    def pause(self, now: float) -> None:
+        """Stops the run time and the count of our own samples until `resume`."""
+        self._clock.pause(now)
+        self.tell(now)
+
+    def resume(self, now: float) -> None:
+        self._clock.resume(now)
+        self.tell(now)
+
+    def tell(self, now: float) -> None:
+        """Writes the clock's reading, and whether we want the run to end, into our status."""
+        self._membership.set_status(wants_end=self.wants_end, **self._clock.status_fields(now))
+
+    def look_is_due(self) -> bool:
+        """Returns True LOOKS times per run, evenly spaced: time for an evaluation."""
+        due = self._evaluations_due()
+        if due <= self._evaluations:
+            return False
+        self._evaluations = due
+        return True
+
+    # -- Checkpoints -----------------------------------------------------------------------------------
+
+    def notes(self) -> dict[str, Any]:
+        """Returns what is needed after a restart, as plain JSON."""
+        return self._clock.notes() | {"stopping": self._stopping.notes(), "looks": self._evaluations}
+
+    def restore(self, notes: Mapping[str, Any]) -> None:
+        """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        self._clock.restore(notes)
+        self._stopping.restore(notes["stopping"])
+        self._evaluations = int(notes["looks"])
+
+    # -- Internals --------------------------------------------------------------------------------------
+
+    def _evaluations_due(self) -> int:
+        return int(self.fraction * LOOKS)
+
+    def _have_others_ended(self) -> bool:
+        """Have at least two members, present or gone, ended their run, while no member trains?"""
+        members = self._membership.members.values()
+        ended = sum(member.status.phase in (Phase.SETTLING, Phase.DONE) for member in members)
+        return ended > 1 and not any(map(is_stepping, members))
+
+    def _judge(self, now: float) -> None:
+        # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
+        if self._clock.is_provisional and not self._have_others_ended():
+            self._end = ""
+        elif not self._end or not self._clock.has_begun:
+            if self._clock.has_reached(self.samples_total):
+                self._end = f"all {self.samples_total:,} samples have been trained on"
+            elif self._clock.run_s >= self._time_s:
+                self._end = f"its time limit of {self._time_s:g} s has passed"
+            else:
+                self._end = self._stopping.verdict(votes_itself=self._clock.has_begun, now=now)
+        self.tell(now)

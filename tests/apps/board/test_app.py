@@ -1,0 +1,336 @@
+"""The board's answers: who gets them, what they say, and what a run's files may hold."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from starlette.requests import Request
+from starlette.testclient import TestClient
+
+from gossip.apps.board.access import HEADER, board_key
+from gossip.apps.board.app import PAGE, Board, application
+from gossip.apps.board.watch import Watch, by_apprise
+from gossip.apps.queue.store import Store
+from gossip.apps.volunteer.notice import write_notice
+from gossip.apps.volunteer.settings import state_folder
+from gossip.errors import GossipError, SpecError
+from gossip.history import WHOLE_BYTES, RunHistory
+from gossip.runs.listing import Listing, mark
+from gossip.runs.pidfile import PidFile
+
+KEY = "k" * 32
+
+
+def write_run(folder: Path, name: str, *events: dict[str, Any], **notes: Any) -> Path:
+    run = folder / name
+    run.mkdir(parents=True)
+    (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **notes}))
+    lines = [json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) for event in events]
+    (run / "events.jsonl").write_text("\n".join(lines) + "\n")
+    return run
+
+
+def status(**more: Any) -> dict[str, Any]:
+    return {"event": "status", "phase": "training", "step": 10, "loss": 0.5, "accuracy": 0.9, "progress": 0.5, **more}
+
+
+@pytest.fixture
+def page(tmp_path: Path) -> TestClient:
+    client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
+    assert client.get(f"/?key={KEY}").status_code == 200  # the cookie is kept from now on
+    return client
+
+
+def test_only_the_key_opens_it(tmp_path: Path) -> None:
+    """Also to guess it one letter at a time, or with a page of another site, gets nobody in."""
+    write_run(tmp_path, "a", status())
+    client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
+    assert client.get("/api/runs").status_code == 401
+    assert client.get("/").status_code == 401
+    assert client.get("/page/board.js").status_code == 401
+    assert client.get("/?key=wrong").status_code == 403
+    answer = client.get(f"/?key={KEY}", follow_redirects=False)
+    assert answer.headers["location"] == "/", "the key does not stay in the address"
+    assert all(word in answer.headers["set-cookie"].lower() for word in ("httponly", "samesite=lax"))
+    assert client.get("/api/runs").json()["runs"][0]["id"] == "a"
+    assert client.post("/api/mark", json={"id": "a", "note": "x"}).status_code == 403
+    assert client.post("/api/mark", json={"id": "a", "note": "x"}, headers={HEADER: "1"}).status_code == 200
+    headers = client.get("/page/board.js").headers
+    assert "frame-ancestors 'none'" in headers["content-security-policy"]
+    assert headers["cache-control"] == "no-cache", "an old script would meet a new server"
+
+
+def test_the_key_stays_the_same(tmp_path: Path) -> None:
+    assert board_key(tmp_path) == board_key(tmp_path)
+    assert (tmp_path / ".board.key").stat().st_mode & 0o077 == 0
+
+
+def test_runs_are_listed_with_their_state(page: TestClient, tmp_path: Path) -> None:
+    write_run(tmp_path, "under way", status())
+    write_run(tmp_path, "over", status(), result={"outcome": "finished", "accuracy": 0.97})
+    write_run(tmp_path, "deep/er", {"t": 5.0, **status()})
+    write_run(tmp_path, "broken").joinpath("run.json").write_text("{")
+    rows = {row["id"]: row for row in page.get("/api/runs").json()["runs"]}
+    assert rows["under way"]["state"] == "running" and rows["under way"]["progress"] == 0.5
+    assert rows["over"]["state"] == "finished" and rows["over"]["accuracy"] == 0.97
+    assert rows["over"]["settings"] == {"train.learning_rate": 0.1}
+    assert {"deep/er", "broken"} <= set(rows)
+
+
+def test_a_job_began_when_it_did(page: TestClient, tmp_path: Path) -> None:
+    """Its run.json is written once more at the end, and has no spec.toml beside it."""
+    write_run(
+        tmp_path, "a", {"t": 1_300.0, **status()}, job={"command": "true", "began": 1_000.0}, result={"status": 0}
+    )
+    (row,) = page.get("/api/runs").json()["runs"]
+    assert row["began"] == 1_000.0 and row["seconds"] > 0
+
+
+def test_one_run(page: TestClient, tmp_path: Path) -> None:
+    """Its whole state, and then only what is new."""
+    finding = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
+    run = write_run(tmp_path, "a", {"event": "started", "key": "aa"}, status(), finding)
+    state = page.get("/api/run", params={"id": "a"}).json()
+    assert state["nodes"][0]["step"] == 10 and state["moments"][-1]["saw"] == "a"
+    assert {curve["figure"] for curve in state["curves"]} == {"loss"}
+    with (run / "events.jsonl").open("a") as file:
+        file.write(json.dumps({"t": time.time() + 1, "node": "n0", **status(step=20)}) + "\n")
+    news = page.get("/api/run", params={"id": "a", "since": state["last"]}).json()
+    assert news["curves"][0]["step"] == [20] and news["moments"] == []
+
+
+def test_a_run_that_is_over_trains_nothing(page: TestClient, tmp_path: Path) -> None:
+    """Programs read its rate all the same."""
+    over = {"outcome": "finished", "steps": 10, "accuracy": 0.9}
+    write_run(tmp_path, "a", status(samples_per_s=9.0), {"event": "finished", **over}, result=over)
+    state = page.get("/api/run", params={"id": "a"}).json()
+    assert (state["state"], state["figures"]["samples_per_s"], state["nodes"][0]["samples_per_s"]) == (
+        "finished",
+        0,
+        None,
+    )
+
+
+def test_links_are_between_the_living(page: TestClient, tmp_path: Path) -> None:
+    """Peers are named by their keys, which only their first event tells."""
+    nodes = [{"node": name, "event": "started", "key": key} for name, key in (("n0", "aa"), ("n1", "bb"))]
+    up = [{"node": name, "event": "link_up", "peer": peer} for name, peer in (("n0", "bb"), ("n1", "aa"))]
+    run = write_run(tmp_path, "a", *nodes, *up, status(node="n0"), status(node="n1"))
+    assert [node["links"] for node in page.get("/api/run", params={"id": "a"}).json()["nodes"]] == [["n1"], ["n0"]]
+    with (run / "events.jsonl").open("a") as file:
+        file.write(json.dumps({"t": time.time(), "node": "n1", "event": "killed"}) + "\n")
+    assert page.get("/api/run", params={"id": "a"}).json()["nodes"][1]["links"] == []
+
+
+def test_only_runs_of_the_folder_are_shown(page: TestClient, tmp_path: Path) -> None:
+    write_run(tmp_path.parent, f"{tmp_path.name}-other", status())
+    for name in (f"../{tmp_path.name}-other", "/etc", "", "no", "a\0b"):
+        answer = page.get("/api/run", params={"id": name})
+        assert answer.status_code == 400 and "no run there" in answer.json()["error"]
+    elsewhere = write_run(tmp_path.parent, f"{tmp_path.name}-disk", status())
+    (tmp_path / "linked").symlink_to(elsewhere)
+    [row] = page.get("/api/runs").json()["runs"]
+    assert page.get("/api/run", params={"id": row["id"]}).status_code == 200, "what is listed can be opened"
+
+
+def test_notes_and_tags_stay_text(page: TestClient, tmp_path: Path) -> None:
+    run = write_run(tmp_path, "a", status())
+    said = {"id": "a", "note": "<script>alert(1)</script>", "tags": ["best", "<b>"], "if_sick": "halve"}
+    assert page.post("/api/mark", json=said, headers={HEADER: "1"}).json()["tags"] == ["best", "<b>"]
+    assert json.loads((run / "board.json").read_text())["note"] == said["note"]
+    assert page.post("/api/mark", content=b"no json", headers={HEADER: "1"}).status_code == 400
+
+
+def test_the_page_is_small_and_whole() -> None:
+    """150 kB in all, and nothing from other servers."""
+    files = [path for path in PAGE.iterdir() if path.is_file()]
+    assert sum(path.stat().st_size for path in files) < 150_000
+    for path in files:
+        if path.suffix in (".html", ".css") or path.name in (
+            "board.js",
+            "parts.js",
+            "run.js",
+            "mistakes.js",
+            "runs.js",
+            "draw.js",
+        ):
+            text = path.read_text().replace("http://www.w3.org/2000/svg", "")
+            assert "http://" not in text and "https://" not in text, path
+            assert "innerHTML" not in text, f"{path}: text of runs must stay text"
+
+
+def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
+    """Some of its statuses, and everything else that matters."""
+    lines = [json.dumps({"t": float(number), "node": f"n{number % 5}", **status(step=number)}, separators=(",", ":"))
+             for number in range(WHOLE_BYTES // 100)]  # fmt: skip
+    lines[40_000] = '{"t":40000.0,"node":"n3","event":"killed"}'
+    path = tmp_path / "events.jsonl"
+    path.write_text("\n".join(lines) + "\nhalf a li")
+    log = RunHistory(path)
+    assert log.update() and not log.update()
+    assert [event["event"] for event in log.moments] == ["killed"]
+    assert 500 < len(log.nodes["n1"].statuses) < 4_000
+    assert log.last > 0.99 * len(lines)
+
+
+def test_strange_runs_hide_no_others(page: TestClient, tmp_path: Path) -> None:
+    """One that has told nothing yet, one that is gone, one whose notes are no notes, one that was not evaluated yet."""
+    write_run(tmp_path, "new").joinpath("events.jsonl").unlink()
+    write_run(tmp_path, "odd", result=5, spec=[1], job="x")
+    write_run(tmp_path, "a", status(accuracy=-1.0))
+    assert {row["id"] for row in page.get("/api/runs").json()["runs"]} == {"new", "odd", "a"}
+    assert page.get("/api/run", params={"id": "new"}).json()["nodes"] == []
+    assert page.get("/api/run", params={"id": "a"}).json()["nodes"][0]["accuracy"] is None
+    found = page.get("/api/compare", params={"ids": "gone|new|a"}).json()
+    assert found["gone"] == found["new"] == [] and found["a"][0]["figure"] == "loss"
+
+
+def test_news_go_on_where_a_connection_was_lost(tmp_path: Path) -> None:
+    """The browser then asks with its old address: the same points again would double the curves."""
+    write_run(tmp_path, "a", *({"t": float(t), **status(step=t)} for t in (1, 2, 3)))
+    live = next(route.endpoint for route in Board(tmp_path).routes if getattr(route, "path", "") == "/api/live")
+
+    async def nothing() -> dict[str, str]:
+        return {"type": "http.request"}
+
+    async def first_news(*headers: tuple[bytes, bytes]) -> str:
+        scope = {"type": "http", "method": "GET", "query_string": b"id=a&since=1", "headers": headers}
+        return str(await anext((await live(Request(scope, nothing))).body_iterator))
+
+    news = asyncio.run(first_news())
+    assert news.startswith("id: 3.0\n") and '"step":[2,3]' in news
+    assert '"step":[3]' in asyncio.run(first_news((b"last-event-id", b"2.0")))
+
+
+def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
+    """It is replaced while nobody looks, and the new one repeats how its nodes began, also those killed since."""
+    path, older = tmp_path / "events.jsonl", tmp_path / "events.1.jsonl"
+    started = '{"t":1.0,"node":"n0","event":"started"}\n'
+    path.write_text(started)
+    log = RunHistory(path)
+    assert log.update()
+    path.write_text(started + '{"t":2.0,"node":"n0","event":"killed"}\n')
+    path.replace(older)
+    path.write_text(started)
+    assert log.update() and not log.update()
+    assert log.nodes["n0"].state == "killed"
+    assert [event["event"] for event in log.moments] == ["started", "killed"]
+    older.write_text(started.replace("n0", "n1"))  # another run in the same folder
+    older.replace(path)
+    assert log.update()
+    assert list(log.nodes) == ["n1"]
+
+
+def test_a_thousand_runs_are_listed_at_once(tmp_path: Path) -> None:
+    for number in range(1_000):
+        write_run(tmp_path, f"r{number}", *[status()] * 30, result={"outcome": "finished"})
+    listing = Listing(tmp_path)
+    took = []
+    for _ in range(3):
+        listing = Listing(tmp_path)
+        began = time.process_time()
+        assert len(listing.rows()) == 1_000
+        took.append(time.process_time() - began)
+    assert min(took) < 1.5
+
+
+def test_a_job_begins_again(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing schedules any more once all jobs are over, so the board sees to it that something does."""
+    begun: list[bool] = []
+    monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / "queue.sqlite"))
+    monkeypatch.setattr("gossip.apps.board.app.ensure", lambda: begun.append(True))
+    with Store() as store:
+        number = store.add(["true"], folder="/", cores=1, run=str(tmp_path / "a"))
+        store.cancel(number)
+    [job] = page.get("/api/queue").json()["jobs"]
+    assert (job["state"], job["view"]) == ("cancelled", "a")
+    [job] = page.post("/api/job", json={"id": number, "do": "again"}, headers={HEADER: "1"}).json()["jobs"]
+    assert job["state"] == "waiting" and begun
+    assert page.post("/api/job", json={"id": number, "do": "burn"}, headers={HEADER: "1"}).status_code == 400
+
+
+def test_people_are_told(tmp_path: Path) -> None:
+    """Of findings, of nodes that are gone for long, and of the end; each once."""
+    told: list[str] = []
+    watch = Watch(tmp_path, lambda title, text: told.append(title))
+    run = write_run(tmp_path, "a", {"event": "started"}, status())
+    watch.look(time.time())
+    with (run / "events.jsonl").open("a") as file:
+        finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
+        file.write(json.dumps({"t": time.time() + 1, "node": "n0", **finding}) + "\n")
+    watch.look(time.time())
+    watch.look(time.time())
+    assert told == ["a: training may be going wrong"]
+    watch.look(time.time() + 1_000)
+    (run / "run.json").write_text(json.dumps({"result": {"outcome": "finished"}}))
+    watch.look(time.time())
+    watch.look(time.time())
+    assert told[1:] == ["a: n0 is silent", "a: finished"]
+    mark(run, tags=["x"])
+
+
+def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
+    """Its last certain finding counts, unless its owner has done something about it."""
+    sick = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
+    guess = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
+    write_run(tmp_path, "sick", {"event": "started"}, sick, guess, status())
+    write_run(tmp_path, "treated", {"event": "started"}, sick, {"event": "command", "name": "set lr"}, status())
+    write_run(tmp_path, "doubtful", {"event": "started"}, guess, status())
+    told: list[str] = []
+    Watch(tmp_path, lambda title, text: told.append(title)).look(time.time())
+    assert told == ["sick: training may be going wrong"]
+
+
+def test_messages_go_where_apprise_sends_them() -> None:
+    """Here to a web server of this test, as JSON."""
+    told: list[dict[str, Any]] = []
+
+    class Server(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            told.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(200)
+            self.end_headers()
+
+        def log_message(self, *_: Any) -> None: ...
+
+    with HTTPServer(("127.0.0.1", 0), Server) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        address = f"json://127.0.0.1:{server.server_port}"
+        by_apprise([address])("a: finished", "accuracy 97.0%")
+        server.shutdown()
+    assert [(each["title"], each["message"]) for each in told] == [("a: finished", "accuracy 97.0%")]
+    with pytest.raises(GossipError, match=r"json://\.\.\. did not accept the message"):  # the server is gone
+        by_apprise([address])("a: finished", "accuracy 97.0%")
+    with pytest.raises(SpecError, match=r"--tell pigeon://\.\.\.: no address that Apprise knows"):
+        by_apprise(["pigeon://secret@home"])
+
+
+def test_a_run_that_is_over_foretells_nothing(page: TestClient, tmp_path: Path) -> None:
+    """Nor does it train, whatever its nodes said last: a killed one has no last word, and a job may print nothing."""
+    nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
+    write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
+    run = page.get("/api/run", params={"id": "a"}).json()
+    assert (run["state"], run["forecast"], run["figures"]["progress"]) == ("finished", None, 0.5)
+    assert run["figures"]["samples_per_s"] == 0.0
+    assert [(node["state"], node["samples_per_s"]) for node in run["nodes"]] == [("killed", None), ("finished", None)]
+    job = {"job": {"command": "true", "began": 5.0}, "result": {"outcome": "failed", "why": "cancelled"}}
+    write_run(tmp_path, "b", {"event": "started"}, **job)
+    run = page.get("/api/run", params={"id": "b"}).json()
+    assert (run["state"], run["nodes"][0]["state"]) == ("cancelled", "cancelled")
+
+
+def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only while that runs: a killed one leaves its last line behind."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    state_folder().mkdir(parents=True)
+    write_notice(state_folder(), 'trains "Bears"')
+    with PidFile(state_folder()):
+        assert page.get("/api/runs").json()["volunteer"] == 'trains "Bears"'
+    assert page.get("/api/runs").json()["volunteer"] == ""

@@ -1,0 +1,116 @@
+"""A run's curves in other programs, written by their own packages. Skipped where one is not installed."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_app import write_run
+
+from gossip.apps.board.bridges import send
+from gossip.errors import SpecError
+
+STEPS = 10
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    return write_run(tmp_path / "runs", "a", *told(0, STEPS))
+
+
+def told(first: int, end: int, node: str = "n0") -> list[dict[str, Any]]:
+    return [{"event": "metrics", "node": node, "step": step, "loss": 1 / (step + 1)} for step in range(first, end)]
+
+
+def go_on(run: Path, *events: dict[str, Any]) -> None:
+    """As if it had trained on."""
+    with (run / "events.jsonl").open("a") as file:
+        for event in events:
+            file.write(json.dumps({"t": time.time(), **event}, separators=(",", ":")) + "\n")
+
+
+def in_tensorboard(folder: Path) -> tuple[dict[str, list[int]], dict[str, Any]]:
+    """Steps by name, in the order of the files; and the settings."""
+    from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
+    from tensorboard.plugins.hparams.metadata import parse_session_start_info_plugin_data
+
+    steps: dict[str, list[int]] = {}
+    settings: dict[str, Any] = {}
+    for path in sorted(folder.iterdir()):
+        for event in EventFileLoader(str(path)).Load():
+            for value in event.summary.value:
+                if value.tag.startswith("_hparams_"):
+                    assert not settings, "they are told once"
+                    found = parse_session_start_info_plugin_data(value.metadata.plugin_data.content)
+                    settings = {name: each.number_value for name, each in found.hparams.items()}
+                else:
+                    steps.setdefault(value.tag, []).append(event.step)
+    return steps, settings
+
+
+def test_tensorboard_gets_each_point_once(run: Path, tmp_path: Path) -> None:
+    """However often a run is copied: while it trains, after a copy that was cut off, and when other nodes have come."""
+    pytest.importorskip("tensorboard")
+    place = tmp_path / "tb"
+    for _ in range(2):
+        assert send(run, "tensorboard", str(place)) == f"tensorboard --logdir {place}"
+    assert in_tensorboard(place / "a") == ({"loss": [*range(STEPS)]}, {"train.learning_rate": 0.1})
+    go_on(run, *told(STEPS, 2 * STEPS))
+    send(run, "tensorboard", str(place))
+    *_, last = sorted((place / "a").iterdir())
+    last.write_bytes(last.read_bytes()[:-100])
+    send(run, "tensorboard", str(place))
+    assert in_tensorboard(place / "a")[0] == {"loss": [*range(2 * STEPS)]}
+    go_on(run, *told(0, 3, "n1"), *told(2 * STEPS, 2 * STEPS + 1))
+    send(run, "tensorboard", str(place))
+    assert in_tensorboard(place / "a")[0] == {"loss": [*range(2 * STEPS + 1)], "loss/n1": [0, 1, 2]}
+    send(run, "tensorboard", str(tmp_path / "other"))
+    assert in_tensorboard(tmp_path / "other/a")[0].keys() == {"loss/n0", "loss/n1"}, "each place has all of it"
+
+
+def test_a_later_run_of_the_same_name_is_another(run: Path, tmp_path: Path) -> None:
+    pytest.importorskip("tensorboard")
+    send(run, "tensorboard", str(tmp_path / "tb"))
+    (run / "events.jsonl").unlink()
+    go_on(run, *told(0, 3))
+    for _ in range(2):
+        send(run, "tensorboard", str(tmp_path / "tb"))
+    assert in_tensorboard(tmp_path / "tb/a")[0] == {"loss": [*range(STEPS)]}
+    assert in_tensorboard(tmp_path / "tb/a-2")[0] == {"loss": [0, 1, 2]}
+
+
+def test_mlflow(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same run each time, with each point once."""
+    mlflow = pytest.importorskip("mlflow")
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")  # the database needs more than its small package has
+    place = (tmp_path / "mlruns").as_uri()
+    number = send(run, "mlflow", place).split()[1]
+    go_on(run, *told(STEPS, STEPS + 5))
+    assert send(run, "mlflow", place).split()[1] == send(run, "mlflow", place).split()[1] == number
+    client = mlflow.MlflowClient(place)
+    found = client.get_metric_history(number, "loss")
+    assert sorted(metric.step for metric in found) == list(range(STEPS + 5))
+    made = client.get_run(number)
+    assert (made.data.params, made.info.status) == ({"train.learning_rate": "0.1"}, "RUNNING")
+    (run / "run.json").write_text(json.dumps({"result": {"outcome": "finished"}}))
+    send(run, "mlflow", place)
+    assert client.get_run(number).info.status == "FINISHED"
+
+
+def test_weights_and_biases(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where nobody is logged in it stays on this machine. A later copy takes the place of the one before."""
+    pytest.importorskip("wandb")
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    for _ in range(2):
+        folder = Path(send(run, "wandb", str(tmp_path)).removeprefix("wandb sync "))
+        assert any(path.suffix == ".wandb" for path in folder.iterdir())
+    assert list(folder.parent.glob("offline-run-*")) == [folder]
+
+
+def test_a_run_without_curves(tmp_path: Path) -> None:
+    run = write_run(tmp_path, "a", {"event": "started"})
+    with pytest.raises(SpecError, match="no curves in it yet"):
+        send(run, "tensorboard")

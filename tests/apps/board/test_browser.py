@@ -1,0 +1,316 @@
+"""The page in Debian's Chromium: each view, a drawn digit, two browsers, and a server that goes and comes back."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from entries import entry
+from PIL import Image, ImageDraw
+from processes import spec_text
+
+from gossip.apps.board.app import PAGE
+from gossip.apps.board.models import for_browser
+from gossip.apps.directory.page import page as directory_page
+from gossip.models import portable
+from gossip.models.layers import preset_layers, resolve_layers
+from gossip.models.model import build_model
+from gossip.runs import RunFolder
+from gossip.runs.trained_model import open_model
+from gossip.spec.own_data import experiment_for
+from gossip.training.building import model_of
+
+playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright: pip install 'gossip-sgd[browser]'")
+CHROMIUM = shutil.which("chromium")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("browser"),
+    pytest.mark.skipif(CHROMIUM is None, reason="needs Debian's package chromium"),
+]
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with one finished run of three nodes, of a model that reads digits."""
+    folder = tmp_path_factory.mktemp("board")
+    (folder / "digits.toml").write_text(spec_text(data_shards=3, train_samples=150_000))
+    command = [sys.executable, "-m", "gossip", "train", "digits.toml", "--nodes", "3", "--alone-steps", "0"]
+    subprocess.run([*command, "--run-dir", "runs/<b>demo"], cwd=folder, check=True, capture_output=True)
+    return folder / "runs"
+
+
+@contextlib.contextmanager
+def served(runs: Path, port: int) -> Iterator[str]:
+    """The address of a board."""
+    command = [sys.executable, "-m", "gossip", "board", str(runs), "--port", str(port)]
+    own = os.environ | {"GOSSIP_QUEUE": str(runs / "queue.sqlite")}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=own) as process:
+        assert process.stdout is not None
+        try:
+            yield process.stdout.readline().strip()
+        finally:
+            process.send_signal(signal.SIGINT)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    with playwright.sync_playwright() as found:
+        made = found.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        yield made
+        made.close()
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def test_every_view(runs: Path, browser: Any) -> None:
+    """On a phone and on a desk: no view is wider than its window, and nothing fails."""
+    with served(runs, free_port()) as address:
+        for width in (390, 1440):
+            page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
+            errors: list[str] = []
+            page.on("pageerror", lambda error, errors=errors: errors.append(str(error)))
+            page.goto(address)
+            page.wait_for_selector("text=<b>demo")  # a name that looks like HTML is text
+            page.locator("tbody input[type=checkbox]").first.click()
+            page.wait_for_selector(".uplot")
+            page.click("text=<b>demo")
+            page.wait_for_selector("svg.swarm circle")
+            page.wait_for_selector(".uplot")
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
+            page.click("text=Queue")
+            page.wait_for_selector("text=Nothing was queued yet")
+            assert errors == []
+
+
+def test_a_directory_of_trainings(browser: Any) -> None:
+    """Its own script runs, and gives a command that is safe to copy, whatever the link that led there."""
+    view, failed = browser.new_page(), []
+    view.on("console", lambda message: failed.append(message.text))
+    shown = directory_page([entry(title="<img src=x onerror=alert(1)>")], now=entry().made)
+    view.route("**/*", lambda route: route.fulfill(body=shown, content_type="text/html"))
+    view.goto("http://localhost/it's;id/?key=a'b&more=$(id)#here")
+    assert view.inner_text(".command code") == "gossip volunteer 'http://localhost/it%27s;id/?key=a%27b'"
+    assert view.inner_text("article h2") == "<img src=x onerror=alert(1)>"
+    assert view.evaluate("getComputedStyle(document.querySelector('article')).display") == "flex", "its style counts"
+    assert failed == []
+
+
+def test_a_drawn_one(runs: Path, browser: Any, tmp_path: Path) -> None:
+    """A stroke downwards is a 1, on the board and in the saved page, which needs no server."""
+    with served(runs, free_port()) as address:
+        page = browser.new_context(accept_downloads=True).new_page()
+        page.goto(address)
+        page.click("text=Draw")
+        assert stroke(page) == "1"
+        with page.expect_download() as download:
+            page.click("text=Save this page")
+        download.value.save_as(tmp_path / "draw.html")
+    page = browser.new_context(offline=True).new_page()
+    page.goto((tmp_path / "draw.html").as_uri())
+    assert stroke(page) == "1"
+
+
+def stroke(page: Any) -> str:
+    """Draw from top to bottom. Returns the first guess."""
+    box = page.wait_for_selector(".pad").bounding_box()
+    x, top, bottom = (box["x"] + box["width"] / 2, box["y"] + 0.2 * box["height"], box["y"] + 0.8 * box["height"])
+    page.mouse.move(x, top)
+    page.mouse.down()
+    page.mouse.move(x, bottom, steps=8)
+    page.mouse.up()
+    return str(page.wait_for_selector(".guess span").inner_text())
+
+
+def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
+    """What one changes the other sees. While the server is gone both say so, and then go on by themselves."""
+    port = free_port()
+    pages = [browser.new_context().new_page() for _ in range(2)]
+    with served(runs, port) as address:
+        for page in pages:
+            page.goto(address)
+            page.click("text=<b>demo")
+        pages[0].fill("[aria-label=Tags]", "best, <i>")
+        pages[0].click("text=Save")
+        pages[0].wait_for_selector("text=saved")
+        pages[1].click("nav >> text=Runs")
+        pages[1].wait_for_selector(".tag >> text=<i>")
+    pages[1].wait_for_selector("text=no connection", timeout=15_000)
+    with served(runs, port):
+        pages[1].wait_for_selector("#link:empty", state="attached", timeout=15_000)
+
+
+def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
+    """New figures neither take the focus away nor close a choice; runs are sorted by any setting."""
+    other = runs / "other"
+    other.mkdir()
+    (other / "run.json").write_text(json.dumps({"spec": {"train": {"batch": 7}}}))
+    with served(runs, free_port()) as address:
+        page = browser.new_page()
+        page.goto(address)
+        page.select_option("select >> nth=0", "train.batch")
+        assert page.locator("tbody tr").first.inner_text().split()[0] == "<b>demo"
+        page.focus("th button[name='by train.batch']")
+        page.keyboard.press("Enter")
+        assert page.locator("tbody tr").first.inner_text().split()[0] == "other"
+        (other / "run.json").write_text(json.dumps({"spec": {"train": {"batch": 8}}}))
+        page.wait_for_selector('td >> text="8"', timeout=10_000)
+        assert page.evaluate("document.activeElement.name") == "by train.batch"
+        assert page.evaluate("[250, 0.12345, 1e10].map(show.number)") == ["250", "0.123", "10000000000"]
+        page.click("nav >> text=Draw")
+        page.focus(".pad")
+        for _ in range(12):
+            page.keyboard.press("ArrowDown")
+        assert page.wait_for_selector(".guess span").inner_text() == "1"
+    shutil.rmtree(other)
+
+
+def test_the_last_click_counts(runs: Path, browser: Any) -> None:
+    """A view that has taken long to load does not push away the one that somebody has gone on to."""
+    with served(runs, free_port()) as address:
+        page = browser.new_page()
+        page.goto(address)
+        held: list[Any] = []
+        page.route("**/api/run?*", held.append)
+        with page.expect_request("**/api/run?*"):
+            page.click("text=<b>demo")
+        page.click("nav >> text=Queue")
+        page.wait_for_selector("h1 >> text=Queue")
+        with page.expect_response("**/api/run?*"):
+            held[0].continue_()
+        page.wait_for_timeout(200)
+        assert page.locator("h1").inner_text() == "Queue"
+
+
+def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
+    """In the curve of a whole run: its last accuracy does not pull down the end, and what it has sent stays sent."""
+    page = browser.new_page()
+    for name in ("parts.js", "runs.js"):
+        page.add_script_tag(path=PAGE / name)
+    long, short = (
+        {"figure": "accuracy", "t": t, "step": t, "samples": t, "bytes_sent": t, "y": [y] * len(t)}
+        for t, y in ((list(range(101)), 1.0), (list(range(21)), 0.0))
+    )
+    [mean] = page.evaluate("(curves) => meanCurves(curves)", [short, long])
+    assert (mean["y"][0], mean["y"][-1]) == (0.5, 1.0)
+    assert mean["bytes_sent"][-1] == 120
+
+
+@pytest.mark.parametrize("preset", ["mlp2", "lenet", "cifar", "resnet20"])
+def test_models_see_the_same_in_the_browser(preset: str, browser: Any, tmp_path: Path) -> None:
+    """Every kind of layer: the numbers of the page's JavaScript are those of the kernels."""
+    shape = (32, 32, 3) if preset in ("cifar", "resnet20") else (28, 28, 1)
+    layers = resolve_layers(preset_layers(preset), shape, 10)
+    model = build_model(layers, [0.4] * shape[2], [0.3] * shape[2])
+    draw = np.random.default_rng(1)
+    x = model.init(1)
+    x += 0.02 * draw.standard_normal(x.size, np.float32)
+    path = tmp_path / "model.safetensors"
+    classes = [str(number) for number in range(10)]
+    path.write_bytes(portable.pack(layers, classes, [0.4] * shape[2], [0.3] * shape[2], x, b""))
+    image = draw.integers(0, 255, shape, np.uint8)
+    _, [expected] = open_model(path).predict(image)
+    page = browser.new_page()
+    page.add_script_tag(path=PAGE / "network.js")
+    found = page.evaluate(
+        "([model, pixels]) => Network.open(model)(pixels)",
+        [json.loads(json.dumps(for_browser(path))), image.ravel().tolist()],
+    )
+    assert found == pytest.approx(expected.tolist(), abs=2e-3)
+
+
+def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, browser: Any, tmp_path: Path) -> None:
+    """Also on the saved page, which refuses a file that a browser would read otherwise."""
+    image = Image.new("RGBA", (300, 120))
+    ImageDraw.Draw(image).line((90, 20, 110, 100), fill="navy", width=12)
+    image.save(tmp_path / "a.png")
+    Image.fromarray(np.asarray(image.getchannel("A")).astype(np.uint16) * 16).save(tmp_path / "deep.png")
+    [told] = open_model(runs / "<b>demo").predict(tmp_path / "a.png")[1]
+    with served(runs, free_port()) as address:
+        page = browser.new_context(accept_downloads=True).new_page()
+        page.goto(address)
+        page.click("text=Draw")
+        for name in ("a.png", "deep.png"):
+            assert dropped(page, tmp_path / name) == ("1", f"{100 * told[1]:.0f} %")
+        with page.expect_download() as download:
+            page.click("text=Save this page")
+        download.value.save_as(tmp_path / "draw.html")
+    page = browser.new_context(offline=True).new_page()
+    page.goto((tmp_path / "draw.html").as_uri())
+    assert dropped(page, tmp_path / "a.png") == ("1", f"{100 * told[1]:.0f} %")
+    page.set_input_files("input[type=file]", tmp_path / "deep.png")
+    page.wait_for_selector("text=This browser cannot read that file as gossip does")
+
+
+def dropped(page: Any, picture: Path) -> tuple[str, str]:
+    """The first guess for a picture file, and its share."""
+    page.wait_for_selector(".pad")
+    page.click("text=Wipe")
+    page.set_input_files("input[type=file]", picture)
+    label, share = page.wait_for_selector(".guess").inner_text().split("\n")
+    return label, share
+
+
+def test_what_a_model_gets_wrong(runs: Path, browser: Any, tmp_path: Path) -> None:
+    """Its pictures are drawn, and the names of files and classes stay text, however much they look like HTML."""
+    for number in range(60):
+        path = tmp_path / "pictures" / ("<b>cat", "<i>dog")[number % 2] / f"<u>{number}.png"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (12, 12), (4 * number, 99, 0)).save(path)
+    wanted = experiment_for(tmp_path / "pictures", nodes=1)
+    run = RunFolder.create(wanted, runs / "pictures")
+    model = model_of(wanted)
+    run.save_model(model, model.init(1), wanted)
+    with served(runs, free_port()) as address:
+        for width in (390, 1440):
+            page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
+            page.goto(address)
+            page.click("tbody >> text=pictures")
+            page.wait_for_selector(".pictures canvas", timeout=60_000)
+            label, answer, _, name = page.locator(".pictures figure").first.inner_text().split("\n")
+            assert {label, answer.removeprefix("taken for ")} == {"<b>cat", "<i>dog"} and name.startswith("<u>")
+            assert page.locator(".confusion tbody tr").count() == 2
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
+            drawn = "canvas => canvas.getContext('2d').getImageData(5, 5, 1, 1).data[1]"
+            assert page.locator(".pictures canvas").first.evaluate(drawn) == 99
+    shutil.rmtree(run.path)
+
+
+def test_a_model_of_a_table_is_no_canvas(runs: Path, browser: Any, tmp_path: Path) -> None:
+    """It takes the numbers of a row instead, and says nothing before there is one."""
+    rows = [f"{1.5**number:.3f},{'xyz'[number % 3]},{'ab'[number % 2]}" for number in range(40)]
+    (tmp_path / "t.csv").write_text("\n".join(["pressure,ward,label", *rows]))
+    wanted = experiment_for(tmp_path / "t.csv", nodes=1)
+    run = RunFolder.create(wanted, runs / "table")
+    model = model_of(wanted)
+    run.save_model(model, model.init(1), wanted)
+    trained = open_model(run.path)
+    assert [name for name, _, _ in trained.columns] == ["pressure", "log(pressure)", *(f"ward = {w}" for w in "xyz")]
+    _, [told] = trained.predict([[12.5, "y"]])
+    with served(runs, free_port()) as address:
+        page = browser.new_page()
+        page.goto(address)
+        page.click("tbody >> text=table")
+        page.click("text=Try its model on a row")
+        page.wait_for_selector(".fields")
+        assert not page.locator(".pad").count() and not page.locator(".guess").count()
+        page.get_by_label("pressure").fill("a lot")
+        page.wait_for_selector("text=Expected numbers")
+        page.get_by_label("pressure").fill("12,5")
+        page.get_by_label("ward").select_option("y")
+        shown = dict(guess.split("\n") for guess in page.locator(".guess").all_inner_texts())
+    assert shown == {label: f"{100 * share:.0f} %" for label, share in zip("ab", told, strict=True)}
+    shutil.rmtree(run.path)

@@ -1,0 +1,172 @@
+"""One way from a picture to what a model reads: gossip predict, the board's server, and the page's own JavaScript."""
+
+from __future__ import annotations
+
+import base64
+import io
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image, ImageDraw
+from starlette.testclient import TestClient
+
+from gossip.apps.board.access import HEADER
+from gossip.apps.board.app import PAGE, application
+from gossip.apps.board.models import for_browser
+from gossip.commands.evaluate import predict_image
+from gossip.data.images import Fit, read_image
+from gossip.data.recipes import find_recipe
+from gossip.errors import DataError
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
+from gossip.runs import RunFolder
+from gossip.runs.trained_model import is_dark_on_light, open_model
+from gossip.spec import from_table
+from gossip.spec.own_data import experiment_for
+from gossip.training.building import model_of
+
+KEY = "k" * 32
+CHROMIUM = shutil.which("chromium")
+SHAPES: tuple[tuple[int, int, int], ...] = ((28, 28, 1), (32, 32, 3), (24, 40, 3))
+FITS: tuple[Fit, ...] = ("pad", "crop", "digit")
+
+
+@pytest.fixture(scope="module")
+def page() -> Any:
+    playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright")
+    if CHROMIUM is None:
+        pytest.skip("needs Debian's package chromium")
+    with playwright.sync_playwright() as found:
+        browser = found.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        page = browser.new_page()
+        for name in ("network.js", "picture.js", "draw.js"):
+            page.add_script_tag(path=PAGE / name)
+        yield page
+        browser.close()
+
+
+def saved(image: Image.Image, kind: str = "png", **options: Any) -> bytes:
+    file = io.BytesIO()
+    image.save(file, kind, **options)
+    return file.getvalue()
+
+
+def pictures() -> dict[str, bytes]:
+    """Drawings and photos such as people drop on a page."""
+    wide = Image.new("RGB", (200, 100), "white")
+    ImageDraw.Draw(wide).ellipse((90, 20, 150, 80), outline="navy", width=6)
+    clear = Image.new("RGBA", (150, 190))
+    ImageDraw.Draw(clear).ellipse((30, 40, 110, 120), outline="black", width=9)
+    white = Image.new("RGBA", (64, 64))
+    ImageDraw.Draw(white).line((10, 10, 50, 40), fill="white", width=5)
+    photo = Image.fromarray(np.random.default_rng(1).integers(0, 255, (13, 17, 3), np.uint8)).resize((301, 214))
+    exif = Image.Exif()
+    exif[274] = 6
+    return {
+        "wide, on white": saved(wide),
+        "on nothing": saved(clear),
+        "white on nothing": saved(white),
+        "of few colours": saved(wide.quantize(5)),
+        "a photo": saved(photo, quality=95),
+        "a turned photo": saved(photo, "jpeg", quality=95, exif=exif),
+        "grey": saved(wide.convert("L")),
+        "a thin line": saved(wide.crop((0, 45, 200, 47))),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("fit", FITS)
+def test_the_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, int, int], fit: Fit) -> None:
+    """It has no server to ask."""
+    for name, content in pictures().items():
+        pixels = read_image(content, shape, fit=fit)
+        expected = 255 - pixels if fit == "digit" and is_dark_on_light(pixels) else pixels
+        model = {"shape": shape, "fit": fit, "is_light_on_dark": fit == "digit"}
+        found = page.evaluate(
+            """async ([text, model]) => {
+              const file = new Blob([Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0))]);
+              return [...(await Draw.read(file, [model]))[0]];
+            }""",
+            [base64.b64encode(content).decode(), model],
+        )
+        apart = np.abs(np.array(found) - expected.ravel().astype(int))
+        assert apart.max() <= 3, f"{name}: {apart.max()} levels apart"
+
+
+def trained(folder: Path, recipe: str, shape: tuple[int, int, int]) -> Path:
+    """A run with a model of random numbers, as if trained on a recipe's images."""
+    found = find_recipe(recipe)
+    wanted = from_table({"name": "a", "data": {"recipe": recipe}, "model": {"layers": ["dense classes"]}})
+    run = RunFolder.create(wanted, folder / "a")
+    model = build_model(resolve_layers(("dense classes",), shape, len(found.classes)), found.mean, found.std)
+    run.save_model(model, model.init(1), wanted)
+    return run.path
+
+
+def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
+    """Whatever the file: also of 16 bits, of CMYK, and a whole film."""
+    run = trained(tmp_path, "glyphs", (28, 28, 1))
+    client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
+    client.get(f"/?key={KEY}")
+    deep = Image.fromarray((np.outer(np.arange(90), np.arange(70)) % 4096).astype(np.uint16))
+    film = [Image.new("P", (40, 40), colour) for colour in (3, 9)]
+    files = pictures() | {
+        "16 bits": saved(deep),
+        "CMYK": saved(Image.new("CMYK", (90, 50), (10, 200, 30, 40)), "jpeg"),
+        "a film": saved(film[0], "gif", save_all=True, append_images=film[1:]),
+        "TIFF": saved(deep, "tiff"),
+    }
+    model = open_model(run)
+    for name, content in files.items():
+        path = tmp_path / "picture"
+        path.write_bytes(content)
+        answer = client.post("/api/picture", params={"id": "a"}, content=content, headers={HEADER: "1"}).json()
+        pixels = np.frombuffer(base64.b64decode(answer["a"]["pixels"]), np.uint8).reshape(model.shape)
+        expected = predict_image(str(run), path)["probabilities"]
+        assert model.predict(pixels)[1][0].tolist() == pytest.approx(list(expected.values())), name
+        assert model.predict(path)[1][0].tolist() == pytest.approx(list(expected.values())), name
+    answer = client.post("/api/picture", params={"id": ["a", "b"]}, content=b"no picture", headers={HEADER: "1"}).json()
+    assert "not a readable picture" in answer["a"]["error"] and "no run there" in answer["b"]["error"]
+    assert client.post("/api/picture", params={"id": "a"}, content=content).status_code == 403, "as for all that works"
+
+
+def test_a_small_digit_in_a_corner_is_seen(tmp_path: Path) -> None:
+    """On the page it was moved to the middle, and the same picture saved as a file was not."""
+    corner, middle = Image.new("L", (280, 280), 255), Image.new("L", (280, 280))
+    for image, at, ink in ((corner, 30, 0), (middle, 120, 255)):
+        ImageDraw.Draw(image).line((at, at, at + 30, at + 60), fill=ink, width=8)
+    seen = [read_image(saved(image), (28, 28, 1), fit="digit") for image in (corner, middle)]
+    assert np.abs((255 - seen[0]).astype(int) - seen[1]).max() <= 1
+    rows = np.flatnonzero(seen[1].any(axis=(1, 2)))
+    assert (rows[0], rows[-1]) == (4, 23), "20 of 28 pixels, as in MNIST"
+    beyond = Image.new("L", (56, 56))
+    ImageDraw.Draw(beyond).line((0, 0, 30, 30), fill=255, width=4)
+    assert (read_image(saved(beyond), (28, 28, 1), fit="digit") == read_image(saved(beyond), (28, 28, 1))).all()
+    empty = Image.new("L", (56, 56), 90)
+    assert (read_image(saved(empty), (28, 28, 1), fit="digit") == 90).all()
+
+
+def test_a_model_of_a_table_is_asked_for_numbers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has no answer to a picture, and the page gets the names of its columns."""
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    rows = [f"{10 * number % 70},{number},{'ab'[number % 2]}" for number in range(40)]
+    (tmp_path / "t.csv").write_text("\n".join(["pressure,age,label", *rows]))
+    wanted = experiment_for(tmp_path / "t.csv", nodes=1)
+    run = RunFolder.create(wanted, tmp_path / "a")
+    model = model_of(wanted)
+    run.save_model(model, model.init(1), wanted)
+    picture = tmp_path / "a.png"
+    picture.write_bytes(pictures()["grey"])
+    for ask in (lambda: open_model(run.path).predict(picture), lambda: predict_image(str(run.path), picture)):
+        with pytest.raises(
+            DataError, match="was trained on the rows of a table, not on pictures; give it a table of new rows"
+        ):
+            ask()
+    sent = for_browser(run.path)
+    assert sent["is_of_table"] and [name for name, _, _ in sent["columns"]] == ["pressure", "age"]
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
+    assert for_browser(run.path) == sent, "the model's file names them"

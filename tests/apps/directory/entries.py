@@ -1,0 +1,47 @@
+"""Entries of trainings that nobody trains, signed by owners whose keys are known."""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.directory.entry import DataFile, Entry, signed
+from gossip.identity.owner import OwnerKey
+from gossip.spec import load
+
+NOW = 1_800_000_000.0
+HOUR = 3600.0
+KEY, OTHER = OwnerKey(b"o" * 32), OwnerKey(b"x" * 32)
+
+
+@cache
+def experiment() -> str:
+    return load("mnist-mlp").canonical().decode()
+
+
+def entry(now: float = NOW, **changes: Any) -> Entry:
+    """Made at `now`, for an hour. changes: fields with other values."""
+    said: dict[str, Any] = {
+        "id": "", "title": "Camera traps", "description": "Foxes & hares", "ticket": "ABC", "memory_bytes": 10**9,
+        "disk_bytes": 10**8, "members": 3, "until": None, "swarm": "ab" * 8, "made": now, "expires": now + HOUR,
+        "accuracy": 0.5, "curve": ((0, 0.1), (60, 0.5)), "parameters": 1000, "samples": 500, "classes": 10,
+        "dataset": (DataFile(url="", file_name="traps.zip", dataset_name="traps", size=99),),
+    }  # fmt: skip
+    return Entry(**said | changes)
+
+
+def said(made: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
+    """The signed entry as an object."""
+    return json.loads(text(made, key))
+
+
+def text(made: Entry, key: OwnerKey = KEY) -> bytes:
+    return signed(made, json.loads(experiment()), key)
+
+
+def fill(folder: Path, *entries: Entry) -> None:
+    """Put entries of different swarms into a folder."""
+    for number, each in enumerate(entries):
+        (folder / f"{number}.json").write_bytes(text(each))

@@ -1,0 +1,28 @@
+"""Which training a machine helps most."""
+
+from __future__ import annotations
+
+from entries import HOUR, NOW, entry
+
+from gossip.apps.directory.choosing import best, hours_saved
+
+
+def test_help_is_what_it_spares_the_others() -> None:
+    """A lone member with 2 hours to go is done after 1 with us; four with 10 hours are spared a quarter of ours."""
+    assert hours_saved(entry(members=1, until=NOW + 2 * HOUR), NOW, hours=5) == 1
+    assert hours_saved(entry(members=4, until=NOW + 10 * HOUR), NOW, hours=2) == 0.5
+    assert hours_saved(entry(members=4, until=None), NOW, hours=2) == 0.5
+    assert hours_saved(entry(members=1, until=NOW - 1), NOW, hours=5) == 0
+
+
+def test_only_what_fits_is_chosen() -> None:
+    small = entry(id="a", members=9)
+    large = entry(id="b", members=1, memory_bytes=8 * 10**9)
+    own = entry(id="c", members=1, needs_own_data=True)
+    over = entry(id="d", members=1, until=NOW)
+    there = [small, large, own, over]
+    assert best(there, NOW) is large
+    assert best(there, NOW, memory_bytes=4e9) is small
+    assert best(there, NOW, disk_bytes=1e6) is None
+    assert best(there, NOW + HOUR) is None, "all entries have expired"
+    assert best([], NOW) is None

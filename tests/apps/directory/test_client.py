@@ -1,0 +1,129 @@
+"""The client of a directory on the web: what it reads, what it sends, and what it says where that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer, SimpleHTTPRequestHandler
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+import uvicorn
+from entries import OTHER, entry, fill, text
+
+from gossip.apps.directory.app import application
+from gossip.apps.directory.client import send, trainings
+from gossip.apps.directory.static import write
+from gossip.apps.directory.store import Shelf
+from gossip.commands.options import listener
+from gossip.errors import NetworkError, SpecError
+
+
+@contextlib.contextmanager
+def served(folder: Path, key: str = "") -> Iterator[str]:
+    """The address of a directory on this machine."""
+    shelf = Shelf(folder)
+    shelf.look(time.time())
+    server = uvicorn.Server(uvicorn.Config(application(shelf, key), log_level="error"))
+    with listener("127.0.0.1", 0) as open_port:
+        thread = threading.Thread(target=server.run, kwargs={"sockets": [open_port]})
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{open_port.getsockname()[1]}"
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+def test_a_directory_on_the_web(tmp_path: Path) -> None:
+    """Entries go in and out; a key may be in the address or beside it."""
+    fill(tmp_path, entry(time.time()))
+    with served(tmp_path, "secret") as address:
+        assert [each.title for each in trainings(f"{address}/?key=secret")] == ["Camera traps"]
+        send(address, text(entry(time.time(), title="Another"), OTHER), key="secret")
+        assert {each.title for each in trainings(address, key="secret")} == {"Camera traps", "Another"}
+        with pytest.raises(NetworkError, match="wants its key"):
+            trainings(address)
+        with pytest.raises(NetworkError, match="old: its owner has not refreshed it"):
+            send(f"{address}/?key=secret", text(entry(0.0)))
+
+
+def test_an_answer_comes_at_once(tmp_path: Path) -> None:
+    """Its head and its body are sent one after the other, and the second must not wait for the client (40 ms)."""
+    took = []
+    with served(tmp_path) as address:
+        connection = http.client.HTTPConnection(urlsplit(address).netloc)
+        for _ in range(20):
+            began = time.perf_counter()
+            connection.request("GET", "/list")
+            assert connection.getresponse().read() == b"[]"
+            took.append(time.perf_counter() - began)
+        connection.close()
+    assert min(took) < 0.03, took
+
+
+def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
+    """Which knows nothing of trainings, and takes no entries."""
+    now = time.time()
+    fill(tmp_path, entry(now))
+    shelf = Shelf(tmp_path)
+    shelf.look(now)
+    write(shelf.entries, tmp_path / "site", now)
+    with running(HTTPServer(("127.0.0.1", 0), partial(Files, directory=str(tmp_path / "site")))) as address:
+        for way in ("", "/", "/index.html"):
+            assert [each.title for each in trainings(address + way)] == ["Camera traps"]
+        with pytest.raises(NetworkError, match=r"answers 501 .*; is this a directory's address"):
+            send(address, text(entry(now)))
+
+
+@contextlib.contextmanager
+def running(server: HTTPServer) -> Iterator[str]:
+    """The address of a web server on this machine."""
+    with server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+class Files(SimpleHTTPRequestHandler):
+    def log_message(self, *words: object) -> None:
+        """Nothing: the test reads what the client says."""
+
+
+class Elsewhere(BaseHTTPRequestHandler):
+    """A web server that is no directory: it sends everybody to its home page."""
+
+    def do_GET(self) -> None:
+        self.send_response(302 if self.path != "/home" else 200)
+        self.send_header("Location", "/home")
+        self.end_headers()
+        if self.path == "/home":
+            self.wfile.write(b"<h1>Welcome</h1>")
+
+    do_POST = do_GET
+
+    def log_message(self, *words: object) -> None:
+        """Nothing: the test reads what the client says."""
+
+
+def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
+    with running(HTTPServer(("127.0.0.1", 0), Elsewhere)) as home:
+        address = f"{home}/?key=secret"
+        with pytest.raises(NetworkError, match="no list of trainings") as refusal:
+            trainings(address)
+        assert "secret" not in str(refusal.value)
+        with pytest.raises(NetworkError, match="did not take the entry"):
+            send(address, text(entry(time.time())))
+    with pytest.raises(NetworkError, match="cannot be reached"):
+        trainings(address)
+    with pytest.raises(SpecError, match="begins with http://"):
+        trainings("localhost:8080")

@@ -1,0 +1,21 @@
+"""Where members can be reached."""
+
+from __future__ import annotations
+
+from gossip.apps.directory.contacts import CONTACTS_MAX, KEPT_S, Contact, Contacts
+from gossip.apps.directory.publishing import is_local
+
+
+def test_only_the_latest_are_kept() -> None:
+    """Anybody may report, and members go without a word."""
+    contacts, many = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
+    contacts.add("a", many, now=0.0)
+    assert contacts.of("a", 1.0) == many[-CONTACTS_MAX:]
+    contacts.add("a", [many[-3]], now=10.0)
+    assert contacts.of("a", KEPT_S) == [many[-3]]
+
+
+def test_addresses_that_strangers_cannot_dial() -> None:
+    """An owner who publishes only such ones is told so."""
+    assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
+    assert not is_local("host.example:7700")

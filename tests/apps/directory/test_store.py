@@ -1,0 +1,79 @@
+"""A folder of entries, and how it is read: as a folder, as plain files, and while it changes."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+from entries import HOUR, NOW, OTHER, entry, fill, said, text
+
+from gossip.apps.directory.client import trainings
+from gossip.apps.directory.static import write
+from gossip.apps.directory.store import Shelf, open_list
+from gossip.errors import PeerError, SpecError
+
+
+def test_a_folder_is_a_directory(tmp_path: Path) -> None:
+    """Bad entries are left out and named; of two copies the later one counts."""
+    now = time.time()
+    fill(tmp_path, entry(now), entry(now + 1, title="Later"))
+    (tmp_path / "old.json").write_bytes(text(entry(now - 2 * HOUR), OTHER))
+    (tmp_path / "odd.json").write_text("[" * 100_000)
+    (tmp_path / "notes.txt").write_text("mine")
+    told: list[str] = []
+    assert [each.title for each in trainings(str(tmp_path), say=told.append)] == ["Later"]
+    assert sorted(line[:28] for line in told) == ["left out odd.json: unreadabl", "left out old.json: old: its "]
+    with pytest.raises(SpecError, match="no such folder"):
+        trainings(str(tmp_path / "none"))
+
+
+def test_plain_files_are_as_good_as_the_folder(tmp_path: Path) -> None:
+    """Also a copy of a copy."""
+    now = time.time()
+    for source, copy in (("a", "b"), ("b", "c")):
+        (tmp_path / source).mkdir(exist_ok=True)
+        fill(tmp_path / "a", entry(now, swarm="01" * 8), entry(now, swarm="02" * 8))
+        shelf = Shelf(tmp_path / source)
+        assert shelf.look(now) == []
+        assert write(shelf.entries, tmp_path / copy, now) == 2
+    assert len(trainings(str(tmp_path / "c"))) == 2
+    assert (tmp_path / "b" / "list").read_bytes() == (tmp_path / "c" / "list").read_bytes()
+
+
+def test_what_changes_is_read_again(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    fill(tmp_path, entry(title="One"))
+    shelf.look(NOW)
+    before = shelf.entries
+    shelf.look(NOW)
+    assert shelf.entries is before, "nothing had changed"
+    fill(tmp_path, entry(title="Another"))
+    shelf.look(NOW)
+    assert [kept.entry.title for kept in shelf.entries.values()] == ["Another"]
+    (tmp_path / "0.json").unlink()
+    shelf.look(NOW)
+    assert shelf.entries == {}
+
+
+def test_an_earlier_entry_does_not_come_back(tmp_path: Path) -> None:
+    """Anybody can keep an old one and send it again: it may name members that are gone."""
+    shelf = Shelf(tmp_path)
+    shelf.add(said(entry(NOW + 1, title="New")), NOW)
+    with pytest.raises(PeerError, match="old: a later one"):
+        shelf.add(said(entry(NOW, title="Earlier")), NOW)
+    again = Shelf(tmp_path)
+    assert again.look(NOW) == []
+    assert [kept.entry.title for kept in again.entries.values()] == ["New"]
+
+
+def test_what_was_taken_back_stays_away(tmp_path: Path) -> None:
+    """Its owner has published it once more, for a minute; the entry before that would be valid for an hour."""
+    shelf, before = Shelf(tmp_path), entry(NOW)
+    shelf.add(said(before), NOW)
+    shelf.add(said(entry(NOW + 1, expires=NOW + 60)), NOW)
+    for each in (shelf, again := Shelf(tmp_path)):
+        each.look(NOW + 90)
+        with pytest.raises(PeerError, match="old: a later one"):
+            each.add(said(before), NOW + 90)
+    assert open_list(again.entries, NOW + 90) == b"[]"

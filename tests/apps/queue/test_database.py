@@ -1,0 +1,91 @@
+"""The queue's file: on which file systems it works, and what happens to one that an earlier version made."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import sqlite3
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip.apps.queue.store import SCHEMA, WAITING, Store
+
+
+def journal_of(path: Path) -> str:
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        return db.execute("pragma journal_mode").fetchone()[0]
+
+
+def opened_by_an_earlier_version(path: Path) -> sqlite3.Connection:
+    db = sqlite3.connect(path, timeout=10, isolation_level=None)
+    assert db.execute("pragma journal_mode = wal").fetchone() == ("wal",)
+    db.executescript(SCHEMA)
+    return db
+
+
+def add(path: Path, command: str = "true") -> int:
+    with Store(path) as store:
+        return store.add([command], folder="/", cores=1)
+
+
+def test_it_has_no_log_that_network_file_systems_cannot_share(tmp_path: Path) -> None:
+    """A write-ahead log needs memory that all processes share, through a file."""
+    path = tmp_path / "50% of #1?" / "queue.sqlite"
+    with Store(path) as store:
+        store.add(["true"], folder="/", cores=1)
+        assert not list(path.parent.glob("*-wal")) and not list(path.parent.glob("*-shm"))
+    assert journal_of(path) != "wal"
+
+
+def test_an_earlier_versions_file_is_whole(tmp_path: Path) -> None:
+    """While one of its processes has the file open, both go on with the log. The next to open it ends that."""
+    path = tmp_path / "queue.sqlite"
+    old = opened_by_an_earlier_version(path)
+    insert = "insert into jobs (name, command, folder, cores, added) values ('old', '[\"old\"]', '/', 1, 0)"
+    old.execute(insert)
+    assert add(path) == 2 and journal_of(path) == "wal"
+    old.execute(insert)
+    assert [row[0] for row in old.execute("select id from jobs order by id")] == [1, 2, 3]
+    old.close()
+    assert add(path) == 4 and journal_of(path) != "wal"
+    with Store(path) as store:
+        back = opened_by_an_earlier_version(path)  # another terminal still has that version
+        back.execute(insert)
+        assert [(job.id, job.state) for job in store.jobs()] == [(number, WAITING) for number in range(1, 6)]
+        back.close()
+
+
+def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lustre may be mounted so. Ours keep the processes of this machine apart."""
+
+    def refuse(*_: Any) -> None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    monkeypatch.setattr(fcntl, "lockf", refuse)
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    path = tmp_path / "queue.sqlite"
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(lambda _: add(path), range(40))) == list(range(1, 41))
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        assert db.execute("pragma integrity_check").fetchone() == ("ok",)
+
+
+def test_to_open_it_ends_no_lock(tmp_path: Path) -> None:
+    """A process that closes a file loses all its locks there, also those of its other threads (fcntl(2))."""
+    path = tmp_path / "queue.sqlite"
+    add(path)
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.execute("begin immediate")
+        with Store(path) as store:
+            assert len(store.jobs()) == 1
+        other = f"import sqlite3; sqlite3.connect({str(path)!r}, timeout=0).execute('begin immediate')"
+        found = subprocess.run([sys.executable, "-c", other], capture_output=True, text=True, check=False)
+        assert "database is locked" in found.stderr
+        db.execute("rollback")

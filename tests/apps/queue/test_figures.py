@@ -1,0 +1,111 @@
+"""Figures in what other people's training commands print, as these commands really print them."""
+
+from __future__ import annotations
+
+import math
+import time
+
+import pytest
+
+from gossip.apps.queue.figures import all_figures, finite
+
+
+@pytest.mark.parametrize(
+    ("line", "found"),
+    [
+        ("loss=0.31", {"loss": 0.31}),
+        ("step 20 loss=1.5e-3 acc: 91.2%", {"step": 20, "loss": 0.0015, "accuracy": 0.912}),
+        ("Epoch [3/10], Step [100/600], Loss: 0.4518", {"loss": 0.4518}),
+        ("{'loss': 2.1, 'learning_rate': 5e-05, 'epoch': 0.5}", {"loss": 2.1, "learning_rate": 5e-05, "epoch": 0.5}),
+        ("{'eval_loss': '0.31', 'eval_accuracy': 0.9}", {"held_out_loss": 0.31, "eval_accuracy": 0.9}),
+        ('{"train/loss": 0.3, "step": 7, "ok": true, "name": "a"}', {"loss": 0.3, "step": 7}),
+        (
+            "469/469 [====] - 1s 2ms/step - loss: 0.2501 - accuracy: 0.9260 - val_loss: 0.13",
+            {"loss": 0.2501, "accuracy": 0.926, "held_out_loss": 0.13},
+        ),
+        ("accuracy: 91.2", {"accuracy": 0.912}),
+        ("The last loss is: loss = 0.25.", {"loss": 0.25}),
+        ("loss: tensor(0.3012, grad_fn=<NllLossBackward0>)", {"loss": 0.3012}),
+        ("loss=1.2.3", {}),
+        ("loss=" + "1" * 60_000 + "x", {}),
+        ("loss: nan", {}),
+        ("listening on port: 8080, loss of packets: 3 of 4", {}),
+        ("epoch 3", {}),
+        ("version=1.2.3", {}),
+        ("", {}),
+        ("{broken", {}),
+        # A count of a whole, and what could mean two things.
+        (
+            "Test set: Average loss: 0.1600, Accuracy: 9826/10000 (98%)",
+            {"held_out_loss": 0.16, "accuracy": 0.9826},
+        ),
+        ("accuracy: 45/50 (90%)", {"accuracy": 0.9}),
+        ("epoch 3: accuracy: 45 out of 50 (90%)", {"epoch": 3, "accuracy": 0.9}),
+        ('{"accuracy": 98.26}', {"accuracy": 0.9826}),
+        ("accuracy: 9826", {}),
+        ("accuracy: 60/50", {}),
+        ("accuracy: 0,98, loss: 0,31", {}),
+        ("step 10,000 loss: 0.31", {"step": 10_000, "loss": 0.31}),
+        ("loss of packets: 3 %, loss: 5 %", {}),
+        # Other losses, and those of other moments, are no points of the loss.
+        ("best val loss: 0.31", {"best_val_loss": 0.31}),
+        ("[D loss: 0.31] [G loss: 4.5]", {"d_loss": 0.31, "g_loss": 4.5}),
+        ("train loss: 0.31 | val loss: 0.4", {"loss": 0.31, "held_out_loss": 0.4}),
+        ('{"train/loss": 0.31, "val/loss": 0.4}', {"loss": 0.31, "held_out_loss": 0.4}),
+        ("best accuracy: 91", {}),
+        ("warmup steps: 500, loss: 0.31", {"loss": 0.31}),
+        ("iter 10: loss 0.31, time 43ms", {"step": 10, "loss": 0.31}),
+        (
+            "loss: 0.01 - accuracy: 0.99 - val_loss: 2.1 - val_accuracy: 0.55",
+            {"loss": 0.01, "accuracy": 0.55, "held_out_loss": 2.1},
+        ),
+        ("{'train_runtime': 12.3, 'train_loss': 0.77, 'epoch': 3.0}", {"train_runtime": 12.3, "epoch": 3}),
+        ("loading checkpoint (epoch 20, loss 0.3121)", {}),
+        (
+            "2026-01-01 10:00:00 - INFO - Test set: Average loss: 0.31, Accuracy: 51/100",
+            {"held_out_loss": 0.31, "accuracy": 0.51},
+        ),
+        ("Epoch 1 [val]: 50%|###   | loss=0.31", {"epoch": 1, "held_out_loss": 0.31}),
+        ("Epoch 1 | Valid | loss: 0.31", {"epoch": 1, "held_out_loss": 0.31}),
+        ("[test] step: 200, loss: 0.31", {"step": 200, "held_out_loss": 0.31}),
+        ("epoch 1, train loss 0.2, test loss 0.31", {"epoch": 1, "loss": 0.2, "held_out_loss": 0.31}),
+        ("  train_loss               =     0.4135", {}),
+        ('{"lr": 0.001, "steps": 5000, "batch_size": 64}', {"learning_rate": 0.001, "batch_size": 64}),
+        ('{"a": ' + "[" * 50_000 + "}", {}),
+        ('{"loss": 1' + "0" * 400 + "}", {}),
+    ],
+)
+def test_a_line(line: str, found: dict[str, float]) -> None:
+    assert finite(all_figures(line)) == pytest.approx(found)
+
+
+def test_a_loss_that_is_no_number() -> None:
+    """It is no point of a curve, but the end of a training."""
+
+    def is_not_finite(line: str) -> bool:
+        return not math.isfinite(all_figures(line).get("loss", 0.0))
+
+    lost = "loss: nan", "step 3 train_loss=inf", "{'loss': nan, 'step': 3}", "loss tensor(nan, device='cuda:0')"
+    assert all(map(is_not_finite, lost))
+    others = (
+        "best val loss: inf",
+        "aux_loss: nan (disabled)",
+        "val_loss=nan",
+        "best_loss=inf",
+        "[D loss: nan] [G loss: 1]",
+    )
+    assert not any(map(is_not_finite, ("loss: 0.3", "information on the loss: nancy", "lossinfo", *others)))
+
+
+def test_a_heading_says_which_samples_are_meant() -> None:
+    """As in PyTorch's quickstart."""
+    found = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
+    assert found == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
+
+
+def test_a_long_line_takes_no_longer_than_its_length() -> None:
+    """Progress bars and dumped arrays are lines of any length; the longest that is read has 64 kB."""
+    for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
+        line, began = (part * 65_536)[:65_536], time.process_time()
+        all_figures(line, line)
+        assert time.process_time() - began < 2.0, part

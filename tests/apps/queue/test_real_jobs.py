@@ -1,0 +1,200 @@
+"""Real commands in the queue, on a machine that is switched off again and again."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+import pytest
+from processes import is_running, wait_until
+
+from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
+from gossip.observe import read_events
+
+
+def gossip(folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    own = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
+    command = [sys.executable, "-P", "-m", "gossip", "queue", *words]
+    return subprocess.run(command, cwd=folder, env=own, capture_output=True, text=True, check=False, timeout=120)
+
+
+def text_of(path: Path) -> str:
+    return path.read_text() if path.exists() else ""
+
+
+def wait(folder: Path, within_s: float) -> dict[int, str]:
+    """Until no job waits or runs. Returns the states."""
+    with Store(folder / "queue.sqlite") as store:
+        wait_until(lambda: all(job.state in OVER for job in store.jobs()), within_s, "all jobs have ended")
+        return {job.id: job.state for job in store.jobs()}
+
+
+def test_any_command_gets_curves(tmp_path: Path) -> None:
+    """What it prints is kept, its figures become events, and its end is told."""
+    added = gossip(tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25")
+    assert added.returncode == 0 and added.stdout.startswith("job 1; "), added.stderr
+    assert "it wants 10000 cores" in gossip(tmp_path, "add", "--cores", "10000", "--", "true").stderr
+    gossip(tmp_path, "add", "--limit", "1s", "--", "sleep", "60")
+    assert wait(tmp_path, 30.0) == {1: "done", 2: "cancelled", 3: "failed"}
+    assert gossip(tmp_path, "log", "1").stdout == "loss=0.5\nloss=0.25\n"
+    events = (tmp_path / "runs/one/events.jsonl").read_text()
+    assert '"loss":0.5' in events and '"loss":0.25' in events
+    assert "it took longer than 1 s" in gossip(tmp_path).stdout.replace("\n", " ").replace("  ", " ")
+
+
+def test_a_job_runs_as_it_was_added(tmp_path: Path) -> None:
+    """With the variables of its own terminal, also where another one has started the queue; and in its folder."""
+    (tmp_path / "random.py").write_text("raise SystemExit('this is no file of ours')")
+    (tmp_path / "below").mkdir()
+    added = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
+    assert added.returncode == 0, added.stderr
+    gossip(tmp_path, "add", "--cores", "1", "--folder", "below", 'echo "$MINE in $PWD"', MINE="two")
+    assert wait(tmp_path, 30.0) == {1: "done", 2: "done"}
+    assert gossip(tmp_path, "log", "1").stdout == f"one in {tmp_path}\n"
+    assert gossip(tmp_path, "log", "2").stdout == f"two in {tmp_path}/below\n"
+
+
+def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
+    """One holds its output, one does not: neither may take the cores that the next job counts on."""
+    command = "sleep 600 & echo $! > held; sleep 600 > /dev/null 2>&1 & echo $! > silent; echo done"
+    gossip(tmp_path, "add", command)
+    assert wait(tmp_path, 30.0) == {1: "done"}
+    pids = [int((tmp_path / name).read_text()) for name in ("held", "silent")]
+    wait_until(lambda: not any(map(is_running, pids)), 10.0, "both have ended")
+
+
+def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
+    gossip(tmp_path, "add", "trap 'echo saved; exit' TERM; echo ready; while true; do sleep 0.1; done")
+    wait_until(lambda: "ready" in text_of(tmp_path / "runs/trap/output.log"), 30.0, "it runs")
+    assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
+    wait_until(lambda: "saved" in text_of(tmp_path / "runs/trap/output.log"), 10.0, "it has saved something")
+    assert wait(tmp_path, 30.0) == {1: "cancelled"}
+
+
+@pytest.mark.slow
+def test_what_a_shell_has_started_may_save_as_long(tmp_path: Path) -> None:
+    """The shell itself ends at once. Before "cancelled" is all that is left, nothing of the job runs any more."""
+    saves = "trap 'sleep 3; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
+    gossip(tmp_path, "add", "--name", "two", f'sh -c "{saves}" > /dev/null 2>&1; echo over')
+    wait_until((tmp_path / "ready").exists, 30.0, "it runs")
+    gossip(tmp_path, "cancel", "1")
+    with Store(tmp_path / "queue.sqlite") as store:
+        wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")
+    assert text_of(tmp_path / "log") == "saved\n"
+    assert json.loads(text_of(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
+
+
+@pytest.mark.slow
+def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
+    """It asks every process to end: the command may save something, and is tried again after the reboot."""
+    command = (
+        "if [ -e saved ]; then exit; fi; trap 'touch saved; exit' TERM; touch ready; while true; do sleep 0.1; done"
+    )
+    gossip(tmp_path, "add", "--retry", "1", command)
+    wait_until((tmp_path / "ready").exists, 30.0, "it runs")
+    with Store(tmp_path / "queue.sqlite") as store:
+        os.kill(store.job(1).pid, signal.SIGTERM)
+        assert wait(tmp_path, 30.0) == {1: "done"}
+        assert store.job(1).tries == 2 and (tmp_path / "saved").exists()
+
+
+def test_what_cannot_be_started_is_named(tmp_path: Path) -> None:
+    """The folder is not made anew where it is gone."""
+    (tmp_path / "gone").mkdir()
+    added = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
+    assert "there is no program 'no-such-program' here yet" in added.stderr
+    assert gossip(tmp_path, "add", " ").stderr == "gossip: expected a command\n"
+    gossip(tmp_path, "add", "--cores", "1", os.fsdecode(b"caf\xe9"))
+    with Store(tmp_path / "queue.sqlite") as store:
+        number = store.add(["true"], folder=str(tmp_path / "gone"), cores=1)
+        (tmp_path / "gone").rmdir()
+        gossip(tmp_path)
+        assert set(wait(tmp_path, 30.0).values()) == {"failed"}
+        assert store.job(2).why == "caf?: cannot be run (No such file or directory)"
+        assert store.job(1).why == "no-such-program: cannot be run (No such file or directory)"
+        assert store.job(number).why == f"it could not be started (No such file or directory: {tmp_path}/gone)"
+    assert not (tmp_path / "gone").exists()
+    assert "no such folder" in gossip(tmp_path, "add", "--folder", "gone", "true").stderr
+    (tmp_path / os.fsdecode(b"caf\xe9")).mkdir()
+    assert (
+        "characters that cannot be printed"
+        in gossip(tmp_path, "add", "--folder", os.fsdecode(b"caf\xe9"), "true").stderr
+    )
+
+
+NOISY = r"""
+import os, sys
+for step in range(3000):
+    os.write(1, b"\r%d%% step=%d loss=%f" % (step // 30, step, 1 / (step + 1)))
+os.write(1, b"\n" + bytes(range(256)) * 20_000 + b"\nloss=nan\n")
+os.write(2, b"last words")
+sys.exit(3)
+"""
+
+
+def test_any_output_is_taken(tmp_path: Path) -> None:
+    """A progress bar, megabytes that are no text, and a last line without an end."""
+    gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY)
+    assert wait(tmp_path, 60.0) == {1: "failed"}
+    with Store(tmp_path / "queue.sqlite") as store:
+        assert store.job(1).why == "exit status 3: last words"
+    log = (tmp_path / "runs/noisy/output.log").read_bytes()
+    assert len(log) > 5_000_000 and log.endswith(b"\nloss=nan\nlast words")
+    events = list(read_events(tmp_path / "runs/noisy/events.jsonl"))
+    steps = [event["step"] for event in events if event["event"] == "metrics"]
+    assert 1_000 <= len(steps) < 3_000 and steps[:3] == [0, 1, 2] and steps[-1] == 2999
+    assert [event["kind"] for event in events if event["event"] == "finding"] == ["not finite"]
+
+
+@pytest.mark.slow
+def test_many_terminals_at_once(tmp_path: Path) -> None:
+    """The first to come makes the queue's file, and one of them begins to work on it."""
+    with ThreadPoolExecutor(8) as pool:
+        added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(8)))
+    assert [each.stderr for each in added] == [""] * 8
+    assert set(wait(tmp_path, 60.0).values()) == {"done"}
+    assert (tmp_path / "ran").read_text() == "x\n" * 8
+
+
+@pytest.mark.slow
+def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
+    """60 jobs, and power cuts at 8 drawn moments: each job runs once, or is named as interrupted."""
+    seed = random.randrange(10**6)
+    draw = random.Random(seed)
+    with Store(tmp_path / "queue.sqlite") as store:
+        for number in range(1, 61):
+            command = ["sh", "-c", f"echo {number} >> ran; sleep 0.05"]
+            assert store.add(command, folder=str(tmp_path), cores=1, name="job") == number
+    own = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
+    for _ in range(8):
+        command = [sys.executable, "-m", "gossip", "queue", "run"]
+        scheduler = subprocess.Popen(command, cwd=tmp_path, env=own, start_new_session=True)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            scheduler.wait(draw.uniform(0.3, 2.0))
+        switch_off(tmp_path)
+    gossip(tmp_path, "run")
+    states = wait(tmp_path, 120.0)
+    ran = Counter(map(int, (tmp_path / "ran").read_text().split()))
+    assert max(ran.values()) == 1, f"seed {seed}: {ran.most_common(3)} ran twice"
+    for number, state in states.items():
+        assert state in (DONE, INTERRUPTED), f"seed {seed}: job {number} is {state}"
+        assert state == INTERRUPTED or ran[number] == 1, f"seed {seed}: job {number} is done, but never ran"
+
+
+def switch_off(folder: Path) -> None:
+    """Kill at once whatever belongs to this queue, as a power cut does."""
+    mark = f"GOSSIP_QUEUE={folder}".encode()
+    for _ in range(3):  # one of them may have just started another
+        for process in psutil.process_iter():
+            with contextlib.suppress(OSError, psutil.Error):
+                if process.pid != os.getpid() and mark in Path(f"/proc/{process.pid}/environ").read_bytes():
+                    process.send_signal(signal.SIGKILL)

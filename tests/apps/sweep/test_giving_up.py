@@ -1,0 +1,35 @@
+"""A sweep that gives trials up compares them with all others, not with those that are left."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+from gossip.apps.sweep.early_stopping import EVALUATIONS
+from gossip.apps.sweep.folder import open_folder
+from gossip.apps.sweep.pool import Pool
+from gossip.apps.sweep.ranking import Progress
+from gossip.apps.sweep.sweep import Sweep
+from gossip.apps.sweep.trials import Base, trials_of
+
+TRIALS = 100
+
+
+def test_half_of_many_trials_finish(tmp_path: Path) -> None:
+    """One after the other, none ever overtaking another. With the median of survivors, a quarter did."""
+    rates = [number / TRIALS for number in range(TRIALS)]
+    random.Random(1).shuffle(rates)
+    base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
+    folder = open_folder(tmp_path / "s", base)
+    rows = folder.keep([{"train.learning_rate": rate} for rate in rates])
+    trials = trials_of(rows, 1, 1)
+    sweep = Sweep(folder, rows, trials, Pool({}, 1, tmp_path), stop_early=True)
+    ends = []
+    for trial in trials:
+        said = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
+        sweep._progress[trial.key] = progress = Progress(trial.number, trial.point, trial.seed)
+        while len(progress.accuracies) < EVALUATIONS and not progress.why:
+            sweep._on_message(trial, said)
+        ends.append("stopped" if progress.why else "finished")
+        sweep._on_message(trial, {"end": ends[-1], "samples": 1, "seconds": 1.0})
+    assert ends.count("finished") >= 0.45 * TRIALS

@@ -1,0 +1,61 @@
+"""A machine as a guest sees it: files in a folder, and buses that answer what a test says."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from gossip.apps.directory.entry import Entry, signed
+from gossip.identity.owner import OwnerKey
+
+
+def nobody(*_: str) -> Any:
+    """A machine without D-Bus."""
+    raise FileNotFoundError
+
+
+def bus(**answers: Any) -> Callable[..., Any]:
+    """Answers by the last word that was asked for."""
+
+    def ask(service: str, path: str, method: str, *texts: str) -> Any:
+        name = (texts or (method,))[-1].rpartition(".")[2]
+        if name not in answers:
+            raise OSError("org.freedesktop.DBus.Error.ServiceUnknown")
+        return answers[name]
+
+    return ask
+
+
+def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
+    """Somebody has typed there; what programs print says nothing of a person."""
+    now = time.time() if now is None else now
+    path = root / "dev" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch()
+    os.utime(path, (now - used_s_ago, now))
+
+
+def supply(root: Path, name: str, **properties: str) -> None:
+    """A battery or a charger, as sysfs describes it."""
+    folder = root / "sys/class/power_supply" / name
+    folder.mkdir(parents=True, exist_ok=True)
+    for key, value in properties.items():
+        (folder / key).write_text(f"{value}\n")
+
+
+def devices(root: Path, **counters: tuple[int, int]) -> None:
+    """What each network device has received and sent."""
+    lines = [f"{name}: {received} 1 0 0 0 0 0 0 {sent} 1 0 0 0 0 0 0" for name, (received, sent) in counters.items()]
+    (root / "proc/net").mkdir(parents=True, exist_ok=True)
+    (root / "proc/net/dev").write_text("\n".join(["Inter-| Receive", " face |bytes", *lines]) + "\n")
+
+
+def publish(directory: Path, ticket: str, **changes: Any) -> None:
+    """Add a training to a directory, as an owner signs it."""
+    known = {"id": "0" * 32, "title": "a training", "description": "", "ticket": ticket, "members": 3, "until": None}
+    known |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
+    key = OwnerKey.new()
+    (directory / f"{key.public}.json").write_bytes(signed(Entry(**known), {}, key))

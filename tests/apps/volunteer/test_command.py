@@ -1,0 +1,122 @@
+"""`gossip volunteer` as somebody types it, up to where it would begin to work."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from gossip.cli import cli
+from gossip.deploy.systemd import VOLUNTEER_UNIT
+from gossip.errors import GossipError
+from gossip.net.tickets import mint
+from gossip.runs.folder import RunLock
+
+
+class Home:
+    """A user's folders, and a machine whose other programs are out of reach."""
+
+    def __init__(self, path: Path) -> None:
+        self.state, self.units = path / "state/gossip/volunteer", path / "config/systemd/user"
+        self.environment = {
+            "XDG_STATE_HOME": str(path / "state"),
+            "XDG_CONFIG_HOME": str(path / "config"),
+            "XDG_RUNTIME_DIR": str(path / "runtime"),
+            "GOSSIP_CACHE": str(path / "cache"),
+            "DBUS_SYSTEM_BUS_ADDRESS": f"unix:path={path}/no-bus",
+            "DBUS_SESSION_BUS_ADDRESS": f"unix:path={path}/no-bus",
+        }
+
+    def type(self, *words: str, given: str = "") -> Result:
+        return CliRunner().invoke(cli, ["volunteer", *words], env=self.environment, input=given)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ((), "expected the address of a directory of trainings, https://..., or a ticket"),
+        (("localhost:8080",), "an address that begins with http://"),
+        (("host.example",), "a directory on the web begins with https://"),
+        (("https://host.example/", "--traffic", "5kB/day"), "joining alone can take more"),
+        (("https://host.example/", "--listen", "here"), "--listen 'here': expected"),
+        (("birds",), "this is not a ticket"),
+        (("https://host.example/", "--cpu", "0%"), "--cpu '0%': expected a percentage"),
+        (("https://host.example/", "--cpu", "half"), "--cpu 'half': expected a percentage"),
+        (("https://host.example/", "--traffic", "much"), "--traffic 'much': expected a size for each month or day"),
+        (("https://host.example/", "--hours", "night"), "--hours 'night': expected two different times of day"),
+    ],
+)
+def test_a_mistake_gets_one_clear_line(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
+    """Before anything is asked of the network; and --install does not hide it in a log."""
+    for more in ((), ("--install",)):
+        found = Home(tmp_path).type(*words, *more).exception
+        assert isinstance(found, GossipError) and error in str(found)
+        assert not (tmp_path / "config").exists()
+
+
+def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
+    """They would look as if they changed what is installed."""
+    result = Home(tmp_path).type("--hours", "22-7")
+    assert result.exit_code == 2 and "these options go with ADDRESS or a TICKET" in result.output
+
+
+def test_one_guest_is_enough(tmp_path: Path) -> None:
+    """Two would share a cap that each counts alone."""
+    home = Home(tmp_path)
+    home.state.mkdir(parents=True)
+    lock = RunLock.take(home.state)
+    found = home.type("https://host.example/").exception
+    assert isinstance(found, GossipError) and "runs on this machine already; stop that one first" in str(found)
+    lock.release()
+
+
+def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
+    """The ticket is a password: it is in no unit, and only its owner can read it."""
+    home = Home(tmp_path)
+    ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
+    result = home.type("-", "--when", "idle", "--hours", "22-7", "--install", given=ticket + "\n")
+    assert result.exit_code == 0, result.output
+    unit, link = home.units / VOLUNTEER_UNIT, home.units / "default.target.wants" / VOLUNTEER_UNIT
+    assert link.resolve() == unit and "-m gossip volunteer\n" in unit.read_text()
+    assert f"Environment=XDG_STATE_HOME={tmp_path}/state\n" in unit.read_text()
+    assert ticket not in unit.read_text() + result.output
+    (writable,) = re.findall("^ReadWritePaths=(.*)", unit.read_text(), re.MULTILINE)
+    assert str(home.state) in writable and all(Path(path).is_dir() for path in writable.split())
+    settings = home.state / "settings.json"
+    assert ticket in settings.read_text() and settings.stat().st_mode & 0o077 == 0
+    assert home.type("--remove").exit_code == 0
+    assert not unit.exists() and not link.is_symlink() and not settings.exists()
+    assert "nothing was installed" in home.type("--remove").output
+
+
+def test_a_folder_is_found_from_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A service begins in the home."""
+    (tmp_path / "public").mkdir()
+    monkeypatch.chdir(tmp_path)
+    home = Home(tmp_path)
+    assert home.type("public", "--install").exit_code == 0
+    assert json.loads((home.state / "settings.json").read_text())["address"] == str(tmp_path / "public")
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+def test_systemd_understands_the_unit(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    home.type("https://host.example/", "--install")
+    (tmp_path / "runtime").mkdir()
+    verified = subprocess.run(
+        ["systemd-analyze", "verify", "--user", "--man=no", str(home.units / VOLUNTEER_UNIT)],
+        capture_output=True,
+        text=True,
+        check=False,
+        env=os.environ | home.environment,
+    )
+    if "Failed to initialize manager" in verified.stderr:
+        pytest.skip(verified.stderr)
+    assert (verified.returncode, verified.stderr) == (0, "")

@@ -1,0 +1,35 @@
+"""Hours of the day."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from gossip.apps.volunteer.hours import hours_of
+from gossip.errors import SpecError
+
+
+def at(hour: int, minute: int = 0) -> datetime:
+    return datetime(2026, 12, 24, hour, minute)
+
+
+def test_at_night() -> None:
+    """Over midnight; and the next evening is still to come, or tomorrow's."""
+    night = hours_of("22-7")
+    assert [hour for hour in range(24) if night.holds(at(hour))] == [0, 1, 2, 3, 4, 5, 6, 22, 23]
+    assert night.next_begin(at(7)) == at(22)
+    assert hours_of("8:30-12").next_begin(at(13)) == datetime(2026, 12, 25, 8, 30)
+
+
+def test_by_day() -> None:
+    day = hours_of("8:30 - 17")
+    assert [day.holds(at(*time)) for time in ((8, 29), (8, 30), (16, 59), (17, 0))] == [False, True, True, False]
+    assert all(hours_of("0-24").holds(at(hour, 59)) for hour in range(24))
+
+
+@pytest.mark.parametrize("text", ["", "22", "22-", "25-7", "22-7:60", "7-7", "24-24", "ten-six", "22-7-9", "-1-5"])
+def test_anything_else_is_refused_in_one_line(text: str) -> None:
+    with pytest.raises(SpecError, match="expected two different times of day, such as 22-7 or 18:30-23") as refused:
+        hours_of(text)
+    assert repr(text) in str(refused.value)

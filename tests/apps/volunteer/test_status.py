@@ -1,0 +1,50 @@
+"""The line that a guest shows, and the objects that programs get."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from gossip.apps.volunteer.console import GuestConsole
+from gossip.apps.volunteer.status import Doing, rounded
+
+BEARS = Doing(state="training", title="Bears", members=13, samples=47_960, exchanges=311, bytes_sent=41_200_000)
+
+
+def test_it_says_what_for_whom_and_how_much() -> None:
+    assert BEARS.line() == (
+        'trains "Bears" with 12 others; added 48,000 samples and 310 exchanges; sent 41 MB this month'
+    )
+    rest = Doing(
+        state="resting", title="Bears", samples=1, exchanges=1, why="this machine runs on its battery", until="x"
+    )
+    assert rest.line() == 'rests until x: this machine runs on its battery; added 1 sample and 1 exchange to "Bears"'
+    assert Doing().line() == "looks for a training that this machine can help"
+
+
+def test_figures_change_now_and_then() -> None:
+    assert [rounded(number) for number in (0, 0.4, 7, 99.6, 101, 149, 47_960, 1_250_000)] == [
+        0, 0, 7, 100, 100, 150, 48_000, 1_200_000,
+    ]  # fmt: skip
+
+
+def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[str]) -> None:
+    """Not for each sample."""
+    console = GuestConsole(as_json=False)
+    for samples in range(0, 100_000, 1_000):
+        console.show(Doing(state="training", title="Bears\x1b[2J", members=2, samples=samples))
+    console.show(Doing(state="resting", why="it is late", until="22:00"))
+    console.say("a word")
+    console.close()
+    shown = capsys.readouterr()
+    assert shown.out == 'trains "Bears?[2J" with 1 other\nrests until 22:00: it is late\n' and shown.err == "a word\n"
+
+
+def test_programs_get_exact_figures(capsys: pytest.CaptureFixture[str]) -> None:
+    console = GuestConsole(as_json=True)
+    for _ in range(3):
+        console.show(BEARS)
+    (line,) = capsys.readouterr().out.splitlines()
+    event = json.loads(line)
+    assert (event["event"], event["samples"], event["bytes_sent"]) == ("training", 47_960, 41_200_000)

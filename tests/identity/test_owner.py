@@ -1,0 +1,151 @@
+"""The owner's key: where it lies, what it signs, and what that is good for."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pty
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip.cli import cli
+from gossip.errors import NetworkError
+from gossip.identity.owner import OwnerKey, SwarmName, load_owner_key, signed_bytes, verifier
+from gossip.live.find_swarm import FoundSwarm
+from gossip.live.owner_client import client_of
+from gossip.net.security import mint_permit
+from gossip.net.tickets import mint
+from gossip.runs import RunFolder
+from gossip.spec import load
+
+KEY = OwnerKey(b"o" * 32)
+HERE = SwarmName(b"the spec", b"swarm id")
+texts = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=12)
+
+
+def test_what_the_owner_signed_is_the_owners() -> None:
+    command = KEY.command(HERE, 7, "set lr", "0.01")
+    assert verifier(KEY.public, HERE)(command)
+    for forged in (
+        replace(command, sequence=8),
+        replace(command, value="0.02"),
+        replace(command, name="set l", value="r0.01"),
+        replace(command, signature=bytes(64)),
+    ):
+        assert not verifier(KEY.public, HERE)(forged)
+
+
+def test_a_command_is_for_one_swarm_only() -> None:
+    """Not for another experiment of this owner, not for the same one run again, not by another owner."""
+    is_ours = verifier(KEY.public, HERE)
+    assert not is_ours(KEY.command(replace(HERE, spec_hash=b"another."), 1, "stop"))
+    assert not is_ours(KEY.command(replace(HERE, swarm_id=b"another."), 1, "stop"))
+    assert not is_ours(OwnerKey.new().command(HERE, 1, "stop"))
+    assert not verifier("", HERE)(KEY.command(HERE, 1, "stop")), "a swarm without an owner"
+
+
+@given(st.tuples(st.integers(1, 9), texts, texts), st.tuples(st.integers(1, 9), texts, texts))
+def test_no_two_commands_have_the_same_bytes(one: tuple[int, str, str], other: tuple[int, str, str]) -> None:
+    """Or a signature would serve for both."""
+    assert (signed_bytes(HERE, *one) == signed_bytes(HERE, *other)) == (one == other)
+
+
+def test_a_key_file_is_private_and_made_once(tmp_path: Path) -> None:
+    path = tmp_path / "owner.key"
+    KEY.save(path)
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert load_owner_key(path).public == KEY.public
+    with pytest.raises(NetworkError, match="never overwritten"):
+        OwnerKey.new().save(path)
+    path.chmod(0o640)
+    with pytest.raises(NetworkError, match="chmod 600"):
+        load_owner_key(path)
+
+
+def test_what_is_no_owner_key_says_so(tmp_path: Path) -> None:
+    path = tmp_path / "node.key"
+    path.write_text("gossip secret key 1: " + "00" * 32)
+    path.chmod(0o600)
+    with pytest.raises(NetworkError, match="not a gossip owner key file; gossip owner-key FILE makes one"):
+        load_owner_key(path)
+    with pytest.raises(NetworkError, match="cannot read"):
+        load_owner_key(tmp_path / "none")
+    with pytest.raises(NetworkError, match="cannot create"):
+        KEY.save(tmp_path / "none" / "owner.key")
+
+
+@pytest.fixture
+def stop_it(tmp_path: Path) -> Iterator[list[str]]:
+    """The command that ends a whole swarm, by a ticket for a port of ours at which nobody listens."""
+    KEY.save(tmp_path / "owner.key")
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        ticket = mint(b"s" * 32, [(f"127.0.0.1:{held.getsockname()[1]}", b"k" * 32)], now=time.time()).text()
+        yield ["stop", "--run", ticket, "--owner-key", str(tmp_path / "owner.key")]
+
+
+def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str, int]:
+    """What `gossip` writes to a terminal at which somebody types `answer`, and its exit status.
+
+    stdout: goes there instead, as in `gossip ... | tee log`.
+    """
+    ours, theirs = pty.openpty()
+    os.write(ours, answer.encode())
+    process = subprocess.Popen(
+        [sys.executable, "-m", "gossip", *words],
+        stdin=theirs,
+        stdout=theirs if stdout is None else stdout,
+        stderr=theirs,
+    )
+    os.close(theirs)
+    text = b""
+    with contextlib.suppress(OSError):  # how a terminal says that nobody writes to it any more
+        while more := os.read(ours, 4096):
+            text += more
+    os.close(ours)
+    return text.decode(), process.wait()
+
+
+def test_a_whole_swarm_is_stopped_after_a_question(stop_it: list[str]) -> None:
+    """`gossip stop RUN` ends one node and `gossip stop --run RUN` everybody's run: the two are easily confused."""
+    for answer in ("\n", "n\n"):
+        text, status = typed(answer, stop_it)
+        assert "End the run on every node of the swarm, for good? [y/N]" in text and "Aborted" in text
+        assert status == 1 and "gossip:" not in text, "it was tried all the same"
+    text, status = typed("n\n", stop_it, stdout=subprocess.DEVNULL)
+    assert "for good? [y/N]" in text and status == 1, "its output went through a pipe"
+    text, _ = typed("y\n", stop_it)
+    assert "for good?" in text and "gossip: no member answers" in text
+
+
+def test_a_script_is_not_asked(stop_it: list[str]) -> None:
+    """Nobody would answer; and who says --yes has answered."""
+    text, _ = typed("", [*stop_it, "--yes"])
+    assert "for good?" not in text and "gossip: no member answers" in text
+    piped = CliRunner().invoke(cli, stop_it)
+    assert "for good?" not in piped.output and "no member answers" in str(piped.exception)
+
+
+def test_a_run_that_is_over_says_so(tmp_path: Path) -> None:
+    """Its nodes have ended: no port and no firewall is to blame."""
+    run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
+    with socket.socket() as closed:  # nobody listens there afterwards
+        closed.bind(("127.0.0.1", 0))
+        door = f"127.0.0.1:{closed.getsockname()[1]}", bytes(32)
+    found = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (door,), run)
+    run.note(result={"outcome": "left"})
+    with pytest.raises(NetworkError, match="is that node running"):
+        client_of(found)
+    run.note(result={"outcome": "finished"})
+    with pytest.raises(NetworkError, match="this run is over, so there is no node to contact"):
+        client_of(found)

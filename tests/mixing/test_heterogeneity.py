@@ -1,0 +1,74 @@
+"""Whether other members' data are like ours, by labels and by what exchanges do."""
+
+import numpy as np
+import pytest
+
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.heterogeneity import SteadyPull, are_labels_alike, entropy
+from gossip.mixing.mixer import Mixer
+
+
+@pytest.mark.parametrize("samples", [60, 2_000])
+def test_labels_drawn_from_all_data_are_alike(samples):
+    draw = np.random.default_rng(1)
+    held_out = draw.integers(0, 10, 1_000).astype(np.uint16)
+    assert all(are_labels_alike(draw.integers(0, 10, samples).astype(np.uint16), held_out) for _ in range(20))
+
+
+@pytest.mark.parametrize("missing", [3, 5, 7])
+def test_shards_without_some_classes_are_unlike(missing):
+    draw = np.random.default_rng(1)
+    held_out = draw.integers(0, 10, 1_000).astype(np.uint16)
+    assert not are_labels_alike(draw.integers(0, 10 - missing, 2_000).astype(np.uint16), held_out)
+
+
+def _train_apart(steps_of) -> SteadyPull:
+    """Three nodes step and exchange in turn; what the first one's exchanges tell."""
+    draw, blocks = np.random.default_rng(2), 40
+    start = draw.normal(size=blocks * BLOCK).astype(np.float32)
+    xs = [start.copy() for _ in range(3)]
+    mixers = [Mixer(x) for x in xs]
+    mixers[0].pull = SteadyPull(blocks)
+    for _ in range(150):
+        for number, x in enumerate(xs):
+            x += np.float32(0.01) * steps_of(number, draw, x.size)
+        i, j = draw.permutation(3)[:2]
+        offer = mixers[i].offer(xs[i], 0.5, skip_in_flight=True)
+        assert offer is not None
+        answer, _ = mixers[j].respond(xs[j], offer)
+        mixers[i].apply(xs[i], offer.offered, answer)
+    return mixers[0].pull
+
+
+def test_noise_is_told_from_data_that_lead_elsewhere():
+    """Each node's steps are noise in the first case; in the second each also has a direction of its own."""
+    ways = np.random.default_rng(3).normal(size=(3, 40 * BLOCK)).astype(np.float32)
+    noise = _train_apart(lambda number, draw, size: draw.normal(size=size).astype(np.float32))
+    assert noise.are_data_alike and not noise.is_steady
+    away = _train_apart(lambda number, draw, size: ways[number] + draw.normal(size=size).astype(np.float32))
+    assert away.is_steady and not away.are_data_alike
+
+
+def test_data_count_as_unlike_until_some_exchanges_have_told():
+    assert SteadyPull(4).value == 0.0
+    assert SteadyPull(4).is_steady and not SteadyPull(4).are_data_alike
+
+
+def test_a_head_start_is_not_taken_for_unlike_data():
+    """Who began a moment earlier pulls the others one way at first. They then sent three times the bytes for good."""
+    draw, pull = np.random.default_rng(1), SteadyPull(1)
+    block, by, failed = np.zeros(1, np.int32), np.ones(1, np.float32), np.zeros(1, np.bool_)
+    way, before = draw.normal(size=BLOCK), np.zeros(BLOCK)
+    for number in range(300):
+        noise = draw.normal(size=BLOCK)  # an exchange undoes the noise of the last steps, and some of the one before
+        pull.on_moved(block, by, np.rint(noise - 0.5 * before + way * (number < 25)).astype(np.int8), failed)
+        before = noise
+        assert number != 24 or pull.value > 0.07
+    assert pull.are_data_alike
+
+
+def test_a_guess_is_easy_where_one_class_is_nearly_all() -> None:
+    """So a low loss does not pass for a task that is learnt."""
+    assert entropy(np.arange(10, dtype=np.uint16)) == pytest.approx(np.log(10))
+    assert entropy(np.array([0] * 99 + [5], np.uint16)) == pytest.approx(0.056, abs=0.001)
+    assert entropy(np.zeros(0, np.uint16)) == 0.0

@@ -1,0 +1,53 @@
+"""Members with unlike samples end with the variance of everybody's, not with the average of their own."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.data.recipes import find_recipe
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.mixer import Mixer
+from gossip.mixing.running_variances import RunningVariances
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
+
+CHANNELS = 40
+
+
+def test_four_members_find_the_variance_of_all_samples() -> None:
+    """By exchanges in pairs, as the final averaging makes them."""
+    random = np.random.default_rng(1)
+    samples = random.normal(random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))
+    members = np.zeros((4, BLOCK), np.float32)
+    members[:, :CHANNELS], members[:, 100 : 100 + CHANNELS] = samples.mean(axis=1), samples.var(axis=1)
+    mixers = [Mixer(x) for x in members]
+    for mixer in mixers:
+        mixer.variances = RunningVariances([(slice(0, CHANNELS), slice(100, 100 + CHANNELS))])
+        mixer.ranges[:] = 16.0
+    for own, other in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
+        offer = mixers[own].offer(members[own], 1.0, skip_in_flight=True, bits=8)
+        assert offer is not None
+        answer, _ = mixers[other].respond(members[other], offer)
+        assert not mixers[own].apply(members[own], offer.offered, answer).failed
+    found = members[:, 100 : 100 + CHANNELS]
+    assert found == pytest.approx(np.tile(samples.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
+    assert samples.var(axis=1).mean(axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
+
+
+def test_where_a_model_has_them() -> None:
+    recipe = find_recipe("glyphs")
+    layers = resolve_layers(
+        ("conv 16 3x3", "batchnorm", "relu", "conv 8 3x3", "batchnorm", "dense classes"), recipe.shape, 10
+    )
+    model = build_model(layers, recipe.mean, recipe.std)
+    x = model.init(1)
+    assert [(x[means].size, x[variances].size) for means, variances in model.running_variances] == [(16, 16), (8, 8)]
+    for means, variances in model.running_variances:
+        assert not x[means].any() and (x[variances] == 1).all()
+
+
+def test_a_variance_that_was_rounded_to_below_zero_is_mended() -> None:
+    x = np.array([-1.0, -1.0, -0.01, 2.0, -1.0], np.float32)
+    RunningVariances([(slice(0, 2), slice(2, 4))]).mend(x)
+    assert x.tolist() == [-1.0, -1.0, 0.0, 2.0, -1.0]

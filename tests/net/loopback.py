@@ -1,0 +1,122 @@
+"""Nodes over loopback, and waiting for named events instead of sleeping."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from gossip.net.ledger import Ledger
+from gossip.net.security import KeyPair
+from gossip.net.tickets import Ticket, mint
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.wire_events import WireEvent
+
+# What takes milliseconds, on a machine that others use too. Whatever must not be waited for takes twice as long.
+BUSY_S = 15.0
+SWARM_KEY = b"s" * 32
+SPEC = b'{"name":"test"}'
+
+
+class LoopbackNode(ZmqTransport):
+    """A transport that remembers all it said, so that a test can wait for any of it."""
+
+    def __init__(
+        self,
+        *,
+        listens: bool = True,
+        is_member: bool = True,
+        spec: bytes = SPEC,
+        keys: KeyPair | None = None,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.ledger = Ledger()
+        super().__init__(keys or KeyPair.new(), self.ledger, wall_clock=wall_clock)
+        self.said: list[WireEvent] = []
+        if listens:
+            self.listen("tcp://127.0.0.1:0")
+        if is_member:
+            self.become_member(SWARM_KEY, spec)
+
+    def poll(self, timeout_s: float) -> list[WireEvent]:
+        news = super().poll(timeout_s)
+        self.said += news
+        return news
+
+    def all(self, kind: type) -> list:
+        return [event for event in self.said if isinstance(event, kind)]
+
+
+MakeNode = Callable[..., LoopbackNode]
+
+
+def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = BUSY_S) -> None:
+    """Let the nodes run by turns until `is_done`."""
+    deadline = time.monotonic() + within_s
+    while not is_done():
+        assert time.monotonic() < deadline, f"not within {within_s} s; " + " | ".join(
+            str(getattr(node, "said", node)) for node in nodes
+        )
+        for node in nodes:
+            node.poll(0.005)
+
+
+@contextlib.contextmanager
+def running(*nodes: LoopbackNode) -> Iterator[None]:
+    """The nodes run in a thread of their own, for what blocks until somebody answers."""
+    is_over = threading.Event()
+
+    def run() -> None:
+        while not is_over.is_set():
+            for node in nodes:
+                node.poll(0.005)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def connect(dialer: LoopbackNode, listener: LoopbackNode) -> None:
+    dialer.dial(listener.key, listener.address)
+    poll_until(lambda: dialer.is_up(listener.key) and listener.is_up(dialer.key), dialer, listener)
+
+
+def ticket_of(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
+    return mint(swarm_key, [(member.address, member.key) for member in members], 60, now=time.time())
+
+
+@contextlib.contextmanager
+def swallowing_address() -> Iterator[str]:
+    """An address whose SYNs nobody answers, as behind a firewall: its queue of connections is full."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server, contextlib.ExitStack() as stack:
+        for _ in range(2):
+            client = stack.enter_context(socket.socket())
+            client.setblocking(False)
+            client.connect_ex(server.getsockname())
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+def play_in_own_network(prepare: str, script: str) -> None:
+    """Run Python code in a network of its own, made ready by shell commands. Skips where none can be made."""
+    here = Path(__file__).parent
+    inside = ["unshare", "--net", "--map-root-user", "sh", "-c"]
+    try:
+        subprocess.run([*inside, prepare], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        pytest.skip(f"needs a network namespace: {getattr(error, 'stderr', error)}")
+    environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
+    command = [*inside, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
+    played = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=2 * BUSY_S, check=False)
+    assert played.returncode == 0, played.stderr

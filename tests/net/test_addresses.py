@@ -1,0 +1,176 @@
+"""Where a node listens, what it tells others of that, and what it dials."""
+
+from __future__ import annotations
+
+import socket
+import time
+
+import pytest
+import zmq
+from loopback import BUSY_S, SPEC, SWARM_KEY, MakeNode, play_in_own_network, poll_until, swallowing_address
+
+from gossip.errors import NetworkError
+from gossip.net import dialing
+from gossip.net.ledger import Ledger
+from gossip.net.security import KeyPair
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.messages import State, Status, Update
+from gossip.protocol.interface.wire_events import AddressTried, LinkRefused, LinkUp
+
+
+def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
+    member = make_node()
+    for endpoint, advice in [
+        (f"tcp://{member.address}", "in use"),
+        ("tcp://192.0.2.1:7700", "no such address"),
+        ("tcp://256.1.1.1:7700", "no such host"),
+        ("tcp://[fe80::1]:7700", "needs its interface"),
+    ]:
+        with pytest.raises(NetworkError, match=advice):
+            make_node(listens=False).listen(endpoint)
+
+
+def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) -> None:
+    """As a node does that comes back and finds its port taken. libzmq lets go of an address some time after `close`."""
+    member, node = make_node(), make_node(listens=False)
+    for _ in range(100):
+        with pytest.raises(NetworkError, match="in use"):
+            node.listen(f"tcp://{member.address}")
+    node.listen("tcp://127.0.0.1:0")
+    poll_until(lambda: member.is_up(node.key) or member.dial(node.key, node.address), member, node)
+
+
+@pytest.mark.parametrize(
+    "endpoint",
+    [
+        "nonsense",
+        "",
+        "localhost:7700",
+        "tcp://127.0.0.1",
+        "tcp://127.0.0.1:99999",
+        "tcp://127.0.0.1:80x",
+        "tcp://127.0.0.1:-1",
+        "tcp://127.0.0.1:*",
+        "tcp://::1:7700",
+        "tcp://eth0;10.0.0.1:1",
+        "ipc:///tmp/x",
+        "inproc://x",
+    ],
+)
+def test_an_endpoint_libzmq_would_misread_is_refused(make_node: MakeNode, endpoint: str) -> None:
+    """It listens at port 34463 where it was told 99999, and of a file of `ipc:` we never heard the end."""
+    node = make_node(listens=False)
+    with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as refused:
+        node.listen(endpoint)
+    assert repr(endpoint) in str(refused.value)
+    node.close()  # and nothing is left that would keep it from closing
+
+
+def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = make_node(listens=False)
+    monkeypatch.setattr(zmq.Socket, "getsockopt_string", lambda *_: "tcp://nowhere")
+    with pytest.raises(ValueError):
+        node.listen("tcp://127.0.0.1:0")
+    node.close()  # waits for ever for a socket left open
+
+
+@pytest.mark.parametrize("advertise", ["nonsense", "host:0", "udp://host:1", f"{'h' * 124}:7700"])
+def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advertise: str) -> None:
+    """One limit for what the command line takes and what a membership message can carry."""
+    with pytest.raises(NetworkError, match=r"expected HOST:PORT of at most 128 characters"):
+        ZmqTransport(KeyPair.new(), Ledger(), advertise=advertise)
+    longest = f"{'h' * 123}:7700"
+    transport = ZmqTransport(KeyPair.new(), Ledger(), advertise=longest)
+    assert Update(transport.key, transport.address, 0, State.ALIVE, Status()).address == longest
+    transport.close()
+
+
+def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode) -> None:
+    for endpoint in ("tcp://0.0.0.0:0", "tcp://[::]:0", "tcp://*:0"):
+        node = make_node(listens=False)
+        node.listen(endpoint)
+        assert not node.address.startswith(("0.0.0.0", "[::]"))
+        for address in node.address.split(","):
+            other = make_node(listens=False)
+            other.dial(node.key, address)
+            poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - within this turn
+
+
+def test_a_node_that_advertises_nothing_says_so(make_node: MakeNode) -> None:
+    """It is linked by its own dial only; whoever it dials must not be told to dial back."""
+    member, outbound = make_node(), ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
+    outbound.listen("tcp://127.0.0.1:0")
+    assert outbound.address == ""
+    outbound.become_member(SWARM_KEY, SPEC)
+    outbound.dial(member.key, member.address)
+    poll_until(lambda: member.all(LinkUp), member, outbound)
+    assert [event.address for event in member.all(LinkUp)] == [""]
+    outbound.close()
+
+
+@pytest.mark.parametrize("address", ["", "host", "*:1", "eth0;10.0.0.1:1", "h:0", "h:65536", "a b:1", "h:1\n"])
+def test_an_address_from_a_peer_is_no_libzmq_command(make_node: MakeNode, address: str) -> None:
+    node = make_node(listens=False)
+    node.dial(b"k" * 32, address)
+    assert [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]  # type: ignore[union-attr]
+
+
+def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lost half of the swarm is dialed twice a second: three seconds for each would be six sockets at all times."""
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * BUSY_S)
+    node = make_node(listens=False)
+    with swallowing_address() as silent:
+        began = time.monotonic()
+        node.dial(b"k" * 32, silent, connect_s=0.2)
+        poll_until(lambda: node.all(LinkRefused), node)
+    assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
+    assert 0.2 <= time.monotonic() - began < BUSY_S
+
+
+def test_trying_an_address_tells_who_is_there_and_makes_no_link(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the owner of the key can finish the handshake: another node at that address is not the one asked for."""
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0)
+    asked, asker = make_node(), make_node()
+    with swallowing_address() as silent, socket.create_server(("127.0.0.1", 0)) as mute:
+        expected = {
+            asker.address: "",
+            "127.0.0.1:1": "UNREACHABLE",
+            silent: "UNREACHABLE",
+            asked.address: "NO_HANDSHAKE",
+            f"127.0.0.1:{mute.getsockname()[1]}": "NO_HANDSHAKE",
+            "no address": "CANNOT_DIAL",
+        }
+        for address in expected:
+            asked.try_address(asker.key, address)
+        poll_until(lambda: len(asked.all(AddressTried)) == len(expected), asked, asker)
+    assert {event.address: event.code for event in asked.all(AddressTried)} == expected
+    assert not asked.all(LinkUp) and not asker.all(LinkUp)
+
+
+MOVES = """
+import subprocess
+from loopback import LoopbackNode, connect, poll_until
+from gossip.live import transport
+from gossip.protocol.interface.wire_events import AddressChanged
+
+transport.ADDRESSES_EVERY_S = 0.0
+node, other = LoopbackNode(listens=False), LoopbackNode()
+node.listen("tcp://0.0.0.0:0")
+assert node.address.startswith("10.1.0.1:"), node.address
+node.poll(0)
+assert not node.said
+subprocess.run(["ip", "addr", "del", "10.1.0.1/24", "dev", "lo"], check=True)
+node.poll(0)
+assert not node.said  # offline: nothing better to tell
+subprocess.run(["ip", "addr", "add", "10.2.0.1/24", "dev", "lo"], check=True)
+poll_until(lambda: node.said, node)
+assert node.said == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.said
+connect(other, node)
+"""
+
+
+def test_a_machine_that_changes_its_network_tells_its_new_address() -> None:
+    """As a laptop does that is carried home. Others would dial the old address for as long as the run lasts."""
+    play_in_own_network("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", MOVES)

@@ -1,0 +1,235 @@
+"""Who wastes too much of a node's time is cut off; whoever has a bad day is not."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import sys
+import time
+from collections.abc import Callable
+
+import pytest
+from loopback import BUSY_S, MakeNode, connect, poll_until
+
+from gossip.net import flooding, packet_filter, tcp
+from gossip.net.flooding import FloodGuard, network_of
+from gossip.net.ledger import message_bytes
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, PeerCutOff
+
+PEER, OTHER, HOST = b"p" * 32, b"o" * 32, "192.0.2.1"
+
+
+def seconds_until_cut(guard: FloodGuard, send: Callable[[], object], per_s: int, begin: float = 0.0) -> float | None:
+    """How long a peer that does this so often a second stays connected; None: for ten minutes at least."""
+    for number in range(600 * per_s):
+        now = begin + number / per_s
+        send()
+        if guard.judge(now):
+            return now - begin
+    return None
+
+
+# The rule, in virtual time
+
+
+@pytest.mark.parametrize(
+    ("wire_bytes", "parts", "per_s"),
+    [(CONTROL_BYTES_MAX, 1, 1_000), (BODY_BYTES_MAX, 2, 100), (10_000 * 36, 10_000, 20), (100, 1, 1_000)],
+    ids=["junk", "payloads", "parts", "small"],
+)
+def test_a_flood_is_cut_within_ten_seconds(wire_bytes: int, parts: int, per_s: int) -> None:
+    guard = FloodGuard()
+    cut_s = seconds_until_cut(guard, lambda: guard.on_useless(PEER, "TOO_LARGE", wire_bytes, parts), per_s)
+    assert cut_s is not None and cut_s < 10
+
+
+def test_whoever_speaks_another_version_is_not() -> None:
+    """It may add a field to what members tell each other: each of its probes and answers is refused."""
+    guard = FloodGuard()
+    assert seconds_until_cut(guard, lambda: guard.on_useless(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
+
+
+def test_what_was_under_way_when_we_hung_up_is_no_flood() -> None:
+    guard, size = FloodGuard(), message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
+    for _ in range(QUEUE_MESSAGES):
+        guard.on_useless(PEER, "NOT_ADMITTED", size, 2)
+    assert not guard.judge(0.0)
+
+
+def test_a_key_is_refused_for_longer_each_time_and_only_that_key() -> None:
+    guard, now, refused = FloodGuard(), 0.0, []
+    for _ in range(8):
+        guard.on_endless(PEER)
+        (verdict,) = guard.judge(now)
+        refused.append(verdict.refused_s)
+        assert guard.refused_for(PEER, now) == verdict.refused_s and not guard.refused_for(OTHER, now)
+        now += verdict.refused_s
+        assert not guard.refused_for(PEER, now)
+    assert refused == [60, 120, 240, 480, 960, 1920, 3600, 3600]
+    guard.on_endless(PEER)
+    assert guard.judge(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, "that was long ago"
+
+
+def test_a_key_that_returns_begins_anew() -> None:
+    guard = FloodGuard()
+    for _ in range(1_000):
+        guard.on_endless(PEER)
+    guard.judge(0.0)
+    assert guard.may_enter(PEER, HOST, flooding.REFUSED_FIRST_S)
+    assert not guard.judge(flooding.REFUSED_FIRST_S)
+
+
+def test_forty_nodes_may_start_behind_one_address() -> None:
+    """Each of them dials, and tries the address of, every other one."""
+    guard = FloodGuard()
+    for number in range(2 * 40):
+        assert guard.allows_link(HOST, 0.0)
+        assert guard.may_enter(bytes([number]) * 32, HOST, 0.0)
+    assert not guard.judge(0.0) and guard.allows_link(HOST, 0.0)
+
+
+def test_a_key_that_opens_one_link_after_the_other_is_cut() -> None:
+    guard = FloodGuard()
+    cut_s = seconds_until_cut(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=20)
+    assert cut_s is not None and cut_s < 10
+    guard = FloodGuard()
+    restarts = seconds_until_cut(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=1)
+    assert restarts is None, "it crashes again and again"
+
+
+def test_new_keys_do_not_help_an_address() -> None:
+    """After a burst, links are accepted as slowly as their costs are forgiven. Other addresses notice nothing."""
+    guard, accepted = FloodGuard(), 0
+    for number in range(60_000):
+        now = number / 1_000
+        if guard.allows_link(HOST, now):
+            assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
+            accepted += 1
+        assert not guard.judge(now)
+    burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_SHARE / flooding.LINK_S
+    assert accepted <= burst + 60 * per_s + 2
+    assert guard.allows_link("192.0.2.2", 60.0)
+
+
+def test_a_crowd_behind_one_address_gets_in_though_offers_of_its_members_are_refused() -> None:
+    """Five hundred start at once, and try again every few seconds. Each second, thirty offers meet a busy node."""
+    guard, waiting, now = FloodGuard(), 500, 0.0
+    keys = [bytes([number]) * 32 for number in range(30)]
+    assert all(guard.may_enter(key, HOST, now) for key in keys)
+    while waiting and now < 180.0:
+        waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting if now % 3 == 0 else 0))
+        for key in keys:
+            guard.on_useless(key, "UNWANTED", 26_000)
+        assert not guard.judge(now)
+        now += 1.0
+    assert not waiting
+
+
+def test_tables_are_bounded() -> None:
+    guard = FloodGuard()
+    for number in range(flooding.REMEMBERED_MAX + 100):
+        guard.may_enter(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
+        guard.on_endless(number.to_bytes(32, "big"))
+        guard.judge(0.0)
+    tables = guard._refused, guard._network_of, guard._keys._owed, guard._addresses._owed
+    assert [len(table) for table in tables] == [flooding.REMEMBERED_MAX] * 4
+
+
+@pytest.mark.parametrize(
+    ("host", "network"),
+    [
+        ("192.0.2.1", "192.0.2.1"),
+        ("::ffff:192.0.2.1", "192.0.2.1"),
+        ("2001:db8::1", "2001:db8::/64"),
+        ("2001:db8::ffff:1", "2001:db8::/64"),
+        ("fe80::1%eth0", "fe80::/64"),
+        ("", ""),
+    ],
+)
+def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
+    assert network_of(host) == network
+
+
+# On links
+
+
+@pytest.mark.parametrize("dials", [True, False])
+def test_either_end_of_a_link_cuts_a_flood_and_refuses_its_key(make_node: MakeNode, dials: bool) -> None:
+    node, bad, good = make_node(), make_node(), make_node()
+    connect(good, node)
+    connect(*((node, bad) if dials else (bad, node)))
+
+    def is_cut() -> bool:
+        bad.send(node.key, [b""] * 10_000, "exchange")
+        return bool(node.all(PeerCutOff))
+
+    poll_until(is_cut, node, bad, good)
+    assert [event.peer for event in node.all(PeerCutOff)] == [bad.key]
+    assert [event.peer for event in node.all(LinkDown)] == [bad.key]
+    poll_until(lambda: bad.all(LinkDown), node, bad)
+    bad.dial(node.key, node.address)
+    node.dial(bad.key, bad.address)
+    poll_until(lambda: bad.all(LinkRefused) and node.all(LinkRefused), node, bad)
+    assert "flooded this node" in node.all(LinkRefused)[0].reason
+    assert node.is_up(good.key)
+
+
+def test_an_address_with_too_many_links_gets_no_more_and_keeps_those(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, member, late = make_node(), make_node(), make_node()
+    connect(member, node)
+    monkeypatch.setattr(node._intake.guard, "allows_link", lambda host, now: False)
+    late.dial(node.key, node.address)
+    poll_until(lambda: late.all(LinkRefused), node, late)
+    assert node.dropped["TOO_MANY_LINKS"] == 1 and node.is_up(member.key)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has such filters")
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) -> None:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    own, others = network_of(host), ["192.0.2.1", "2001:db8::/64"]
+    with contextlib.ExitStack() as stack:
+        listening = stack.enter_context(socket.create_server((host, 0), family=family))
+
+        def connects(timeout_s: float) -> bool:
+            try:
+                stack.enter_context(socket.create_connection(listening.getsockname()[:2], timeout_s))
+            except TimeoutError:
+                return False
+            return True
+
+        earlier = stack.enter_context(socket.create_connection(listening.getsockname()[:2]))
+        accepted = stack.enter_context(listening.accept()[0])
+        packet_filter.ignore(listening, others)
+        assert connects(BUSY_S)
+        packet_filter.ignore(listening, [*others, own])
+        assert not connects(0.1)
+        earlier.sendall(b"still here")
+        assert accepted.recv(10) == b"still here"
+        packet_filter.ignore(listening, [])
+        assert connects(BUSY_S)
+
+
+def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flooding, "CLOSED_S", 0.5)
+    node, late = make_node(), make_node()
+    guard = node._intake.guard
+    while guard.allows_link("127.0.0.1", time.monotonic()):
+        pass
+    poll_until(lambda: node._listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]
+    poll_until(lambda: not node._listener._ignored, node)  # type: ignore[union-attr]
+    monkeypatch.setattr(guard, "_addresses", flooding._Debts(1.0, 1.0))
+    connect(late, node)
+
+
+def test_who_sends_a_message_without_an_end_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """libzmq itself sends none, so the check is made up."""
+    node, other = make_node(), make_node()
+    connect(other, node)
+    monkeypatch.setattr(tcp.Inflow, "is_endless", lambda inflow, now, is_known: is_known)
+    poll_until(lambda: node.all(PeerCutOff), node)
+    monkeypatch.undo()
+    assert "without an end" in node.all(PeerCutOff)[0].why

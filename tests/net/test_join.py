@@ -1,0 +1,170 @@
+"""Joining by a ticket: who is let in, and what somebody else is told."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+
+import pytest
+from loopback import (
+    BUSY_S,
+    SPEC,
+    SWARM_KEY,
+    LoopbackNode,
+    MakeNode,
+    connect,
+    poll_until,
+    running,
+    swallowing_address,
+    ticket_of,
+)
+
+from gossip.errors import NetworkError
+from gossip.live.node_start import enter
+from gossip.net import dialing
+from gossip.net.join import MAY_PASS, join_swarm
+from gossip.net.security import KeyPair, Welcome
+from gossip.net.tickets import Ticket, mint, parse_ticket
+from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
+from gossip.spec import load
+
+
+def test_a_newcomer_with_a_ticket_is_given_key_and_spec_and_then_is_a_member(make_node: MakeNode) -> None:
+    member, newcomer, third = make_node(), make_node(is_member=False), make_node()
+    with running(member, third):
+        welcome = join_swarm(newcomer, ticket_of(member))
+    assert welcome == Welcome(member.key, SWARM_KEY, SPEC)
+    newcomer.said.clear()
+    poll_until(lambda: newcomer.all(LinkUp), newcomer)  # handed on to the engine
+    assert newcomer.all(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]
+    connect(newcomer, third)
+
+
+def test_a_swarm_may_begin_with_a_key_that_others_know_already(make_node: MakeNode) -> None:
+    """Jobs of a cluster have it in their script, and need no ticket from the first one."""
+    first, second = make_node(is_member=False), make_node(is_member=False)
+    key = bytes(range(32))
+    experiment = load("mnist-mlp")
+    assert enter(first, experiment, None, swarm_key=key).swarm_key == key
+    with running(first):
+        joined = enter(second, experiment, mint(key, [(first.address, first.key)], now=time.time()), within_s=20.0)
+    assert joined.swarm_key == key
+
+
+def test_one_living_seed_is_enough(make_node: MakeNode) -> None:
+    member, gone, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
+    gone.close()
+    with running(member):
+        assert join_swarm(newcomer, ticket_of(gone, member)).seed == member.key
+
+
+def test_who_has_the_spec_already_is_not_sent_it(make_node: MakeNode) -> None:
+    member, newcomer = make_node(), make_node(is_member=False)
+    with running(member):
+        assert join_swarm(newcomer, ticket_of(member), spec=SPEC).spec == b""
+
+
+@pytest.mark.parametrize(
+    ("trouble", "sentence"),
+    [
+        ("another swarm's ticket", "BAD_TICKET"),
+        ("another spec", "BAD_SPEC"),
+        ("expired by the member's clock", "TICKET_EXPIRED"),
+        ("expired", "this ticket expired on 20"),
+        ("another key at that address", "NO_HANDSHAKE"),
+        ("nobody there", "UNREACHABLE"),
+        ("not a gossip node", "NO_HANDSHAKE"),
+        ("the seed is itself joining", "NOT_READY"),
+    ],
+)
+def test_a_failed_join_says_why_in_time(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, trouble: str, sentence: str
+) -> None:
+    """What may pass is tried until the time is up, a last word ends it at once."""
+    may_pass = sentence in MAY_PASS
+    timeout_s = 1.5 if may_pass else 2 * BUSY_S
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if may_pass else 2 * BUSY_S)
+    clock = (lambda: time.time() + 3600) if trouble == "expired by the member's clock" else time.time
+    member = make_node(wall_clock=clock, is_member=trouble != "the seed is itself joining")
+    newcomer = make_node(is_member=False)
+    ticket = ticket_of(member, swarm_key=b"x" * 32 if trouble == "another swarm's ticket" else SWARM_KEY)
+    server = socket.create_server(("127.0.0.1", 0))
+    if trouble == "expired":
+        ticket = mint(SWARM_KEY, ticket.seeds, 60, now=time.time() - 600)
+    if trouble == "another key at that address":
+        ticket = mint(SWARM_KEY, [(member.address, b"k" * 32)], 60, now=time.time())
+    if trouble == "nobody there":
+        ticket = mint(SWARM_KEY, [("127.0.0.1:1", b"k" * 32)], 60, now=time.time())
+    if trouble == "not a gossip node":
+        ticket = mint(SWARM_KEY, [(f"127.0.0.1:{server.getsockname()[1]}", b"k" * 32)], 60, now=time.time())
+    began = time.monotonic()
+    with server, running(member), pytest.raises(NetworkError, match=sentence) as refusal:
+        join_swarm(newcomer, ticket, timeout_s=timeout_s, spec=b"other" if trouble == "another spec" else b"")
+    took_s = time.monotonic() - began
+    assert took_s >= timeout_s or not may_pass
+    assert took_s < BUSY_S
+    assert "\n" not in str(refusal.value)
+
+
+def test_a_seeds_addresses_are_tried_in_turn(make_node: MakeNode) -> None:
+    """One of another network swallows what is sent there, one refuses: the third lets us in, within the join's 4 s."""
+    member, newcomer = make_node(), make_node(is_member=False)
+    with swallowing_address() as silent, running(member):
+        ticket = mint(SWARM_KEY, [(f"{silent},127.0.0.1:1,{member.address}", member.key)], 60, now=time.time())
+        assert join_swarm(newcomer, parse_ticket(ticket.text())).seed == member.key
+
+
+def joined_with_help(newcomer: LoopbackNode, ticket: Ticket, helper: LoopbackNode, at_first: Callable) -> Welcome:
+    """Join while `helper` runs; `at_first` happens once the first knock was in vain."""
+    poll, was_refused = newcomer.poll, False
+
+    def poll_both(timeout_s: float) -> list[WireEvent]:
+        nonlocal was_refused
+        helper.poll(0.005)
+        news = poll(min(timeout_s, 0.005))
+        if not was_refused and any(isinstance(event, LinkRefused) for event in news):
+            was_refused = True
+            at_first()
+        return news
+
+    newcomer.poll = poll_both  # type: ignore[method-assign]
+    welcome = join_swarm(newcomer, ticket)
+    assert was_refused
+    assert not any(isinstance(event, LinkRefused) for event in newcomer.poll(0))
+    return welcome
+
+
+def test_a_seed_that_is_just_starting_is_found(make_node: MakeNode) -> None:
+    """Both machines come back after a power cut; the one with the ticket must not be lost for being faster."""
+    taken, keys = LoopbackNode(), KeyPair.new()
+    taken.close()
+    seed = make_node(keys=keys, listens=False)
+    ticket = mint(SWARM_KEY, [(taken.address, keys.public)], 60, now=time.time())
+    newcomer = make_node(is_member=False)
+    welcome = joined_with_help(newcomer, ticket, seed, lambda: seed.listen(f"tcp://{taken.address}"))
+    assert welcome.seed == keys.public
+
+
+def test_a_seed_that_is_itself_still_joining_is_asked_again(make_node: MakeNode) -> None:
+    seed, newcomer = make_node(is_member=False), make_node(is_member=False)
+    ticket = mint(SWARM_KEY, [(seed.address, seed.key)], 60, now=time.time())
+    joined_with_help(newcomer, ticket, seed, lambda: seed.become_member(SWARM_KEY, SPEC))
+
+
+def test_one_members_word_on_a_ticket_is_enough(make_node: MakeNode) -> None:
+    """A wrong ticket does not become right while we wait for a second member that is gone."""
+    member, gone, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
+    gone.close()
+    began = time.monotonic()
+    with running(member), pytest.raises(NetworkError, match=r"BAD_TICKET.*UNREACHABLE"):
+        join_swarm(newcomer, ticket_of(member, gone, swarm_key=b"x" * 32), timeout_s=2 * BUSY_S)
+    assert time.monotonic() - began < BUSY_S
+
+
+def test_a_member_whose_clock_is_off_is_told_so_and_not_sent_for_a_ticket(make_node: MakeNode) -> None:
+    member, late = make_node(), make_node(wall_clock=lambda: time.time() - 3600)
+    late.dial(member.key, member.address)
+    poll_until(lambda: late.all(LinkRefused), late, member)
+    assert [event.code for event in late.all(LinkRefused)] == ["TICKET_EXPIRED"]
+    assert "our clock and that member's differ" in late.all(LinkRefused)[0].reason

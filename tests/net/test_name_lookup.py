@@ -1,0 +1,113 @@
+"""Names of hosts, looked up beside the loop: a slow name server keeps nobody else waiting."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+from loopback import BUSY_S, LoopbackNode, MakeNode, connect, poll_until
+
+from gossip.net import dialing, name_lookup
+from gossip.net.security import KeyPair
+from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp
+
+
+@pytest.fixture
+def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Of three names one is known at once, one is not, and of any other nobody hears before the event is set."""
+    answers = threading.Event()
+
+    def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
+        if host == "unknown.example":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        if host != "quick.example":
+            assert answers.wait(4 * BUSY_S)
+        return [
+            (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", port, 0, 0)),
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
+        ]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    yield answers
+    answers.set()
+    for thread in threading.enumerate():
+        if thread.name == "lookup":
+            thread.join(5.0)
+
+
+def named(host: str, node: LoopbackNode) -> str:
+    return f"{host}:{node.address.rpartition(':')[2]}"
+
+
+def test_a_name_is_dialed_and_ipv4_comes_first(make_node: MakeNode, name_server: threading.Event) -> None:
+    a, b = make_node(), make_node()
+    a.dial(b.key, named("quick.example", b))
+    poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
+    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=named("quick.example", b))]
+
+
+def test_an_answer_that_comes_late_wakes_the_loop(
+    make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 4 * BUSY_S)
+    a, b = make_node(), make_node()
+    a.dial(b.key, named("slow.example", b))
+    a.poll(0)
+    name_server.set()
+    began = time.monotonic()
+    a.poll(2 * BUSY_S)  # returns for the answer, not for the dial's deadline
+    assert time.monotonic() - began < BUSY_S
+    poll_until(lambda: a.is_up(b.key), a, b)
+
+
+def test_a_slow_name_silences_no_other_link(
+    make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Looked up inside libzmq it stopped every link's heartbeats: one member's name split a swarm."""
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
+    a, b, slow = make_node(), make_node(), KeyPair.new().public
+    a.dial(slow, "slow.example:7700")
+    connect(a, b)
+    assert b.send(a.key, [b"still here"], "membership")
+    poll_until(lambda: a.all(FramesReceived) and a.all(LinkRefused), a, b)
+    [refused] = a.all(LinkRefused)
+    assert (refused.peer, refused.address, refused.code) == (slow, "slow.example:7700", "UNREACHABLE")
+    assert "slow.example is still being looked up" in refused.reason
+
+    for _ in range(3):  # who dials again waits for the same answer
+        a.dial(KeyPair.new().public, "slow.example:7700")
+    assert sum(thread.name == "lookup" for thread in threading.enumerate()) == 1
+
+
+def test_a_name_nobody_knows_is_refused_by_that_name(make_node: MakeNode, name_server: threading.Event) -> None:
+    node = make_node()
+    node.dial(b"k" * 32, "unknown.example:7700")
+    poll_until(lambda: node.all(LinkRefused), node)
+    assert node.all(LinkRefused) == [
+        LinkRefused(
+            b"k" * 32,
+            "unknown.example:7700",
+            "UNREACHABLE",
+            "the name unknown.example cannot be looked up: Name or service not known",
+        )
+    ]
+
+
+def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading.Event) -> None:
+    """A lookup cannot be interrupted, and members choose the names: they must not choose our threads' number."""
+    node = make_node()
+    for n in range(name_lookup.LOOKUPS_MAX + 1):
+        node.dial(n.to_bytes(32), f"slow{n}.example:7700")
+    assert [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]  # type: ignore[union-attr]
+    assert sum(thread.name == "lookup" for thread in threading.enumerate()) == name_lookup.LOOKUPS_MAX
+
+
+def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
+    node = LoopbackNode()
+    node.dial(b"k" * 32, "slow.example:7700")
+    began = time.monotonic()
+    node.close()
+    assert time.monotonic() - began < BUSY_S  # and the name is known after four times that

@@ -1,0 +1,119 @@
+"""The swarm's key has changed with a ban: who still gets a link, over real sockets."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from loopback import SWARM_KEY, MakeNode, connect, poll_until, running, ticket_of
+
+from gossip.errors import NetworkError
+from gossip.live.node_folder import Past, first_swarm_file
+from gossip.live.node_start import enter_again
+from gossip.net.join import join_swarm
+from gossip.net.security import KeyPair
+from gossip.net.tickets import mint, parse_ticket, swarm_id
+from gossip.protocol.interface.wire_events import LinkRefused, LinkUp
+from gossip.protocol.run_state.swarm_keys import EarlierKey
+from gossip.runs import RunFolder
+from gossip.runs.swarmfile import Door
+from gossip.spec import load
+
+NEW_KEY = b"n" * 32
+
+
+@dataclass(frozen=True)
+class AfterBan:
+    """The keys of a member that has the new one. members: those that it had met before the ban."""
+
+    members: tuple[bytes, ...] = ()
+    key: bytes = NEW_KEY
+    began: int = 7
+    earlier: tuple[EarlierKey, ...] = (EarlierKey(SWARM_KEY, 0),)
+
+    def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
+        return peer in self.members
+
+    def keys_for(self, peer: bytes) -> list[bytes]:
+        return [NEW_KEY, SWARM_KEY] if peer in self.members else [NEW_KEY]
+
+
+def test_an_old_ticket_is_refused_with_the_reason(make_node: MakeNode) -> None:
+    """Whoever reads it should know that nothing is wrong with their ticket or machine, and what to ask for."""
+    member, newcomer = make_node(), make_node(is_member=False)
+    member.use_keys(AfterBan())
+    with running(member), pytest.raises(NetworkError, match=r"TICKET_REVOKED.*banned a member since.*ask a member for"):
+        join_swarm(newcomer, ticket_of(member))
+
+
+def test_a_member_that_has_joined_since_names_the_reason_too(make_node: MakeNode) -> None:
+    """It has never had the old key, so it cannot tell an old ticket from another swarm's."""
+    member, newcomer = make_node(), make_node(is_member=False)
+    member.use_keys(AfterBan(earlier=()))
+    with (
+        running(member),
+        pytest.raises(NetworkError, match=r"BAD_TICKET.*before its owner banned a member; ask"),
+    ):
+        join_swarm(newcomer, ticket_of(member))
+
+
+def test_a_new_ticket_admits_and_names_the_same_swarm(make_node: MakeNode) -> None:
+    """The owner's signatures name the swarm, so its id must outlive its key."""
+    member, newcomer = make_node(), make_node(is_member=False)
+    member.use_keys(AfterBan())
+    text = mint(NEW_KEY, [(member.address, member.key)], now=time.time(), swarm=swarm_id(SWARM_KEY)).text()
+    ticket = parse_ticket(text)
+    assert ticket.has_later_key and ticket.text() == text and ticket.swarm_id == swarm_id(SWARM_KEY)
+    with running(member):
+        assert join_swarm(newcomer, ticket).swarm_key == NEW_KEY
+
+
+def test_a_member_that_was_away_gets_in_with_the_old_key(make_node: MakeNode) -> None:
+    away = make_node()
+    member = make_node()
+    member.use_keys(AfterBan((away.key,)))
+    connect(away, member)
+    assert not member.all(LinkRefused)
+
+
+def test_a_member_that_was_away_is_dialed_with_the_old_key_too(make_node: MakeNode) -> None:
+    """It refuses the new one, which it does not know yet. That is nothing to report."""
+    away = make_node()
+    member = make_node()
+    member.use_keys(AfterBan((away.key,)))
+    connect(member, away)
+    assert not member.all(LinkRefused) and [event.code for event in away.all(LinkRefused)] == ["BAD_TICKET"]
+
+
+def test_nobody_else_is_dialed_with_the_old_key(make_node: MakeNode) -> None:
+    """A node that came with an old ticket listens too, and would be a link like any other."""
+    stranger, member = make_node(), make_node()
+    member.use_keys(AfterBan())
+    member.dial(stranger.key, stranger.address)
+    poll_until(lambda: member.all(LinkRefused), member, stranger)
+    member.dial(stranger.key, stranger.address)
+    poll_until(lambda: len(member.all(LinkRefused)) == 2, member, stranger)
+    assert not member.all(LinkUp) and not stranger.all(LinkUp)
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_node_that_no_member_knew_comes_back_with_a_new_ticket(
+    make_node: MakeNode, tmp_path: Path, is_new: bool
+) -> None:
+    """It had joined with an old ticket where nobody had heard of the ban. An old ticket changes nothing."""
+    experiment = load("mnist-mlp")
+    member, back = make_node(spec=experiment.canonical()), make_node(is_member=False)
+    member.use_keys(AfterBan())
+    keys = KeyPair.new()
+    run = RunFolder.create(experiment, tmp_path / "run")
+    swarm = first_swarm_file(experiment, SWARM_KEY, keys, (Door(member.address, member.key.hex()),))
+    past = Past(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
+    doors = [(member.address, member.key)]
+    ticket = mint(NEW_KEY if is_new else SWARM_KEY, doors, now=time.time(), swarm=swarm_id(SWARM_KEY))
+    with running(member):
+        entry = enter_again(back, past, ticket, has_state=True)
+    assert entry.swarm_id == swarm_id(SWARM_KEY) and entry.was_here
+    assert entry.swarm_key == entry.keys.key == (NEW_KEY if is_new else SWARM_KEY)
+    assert entry.keys.earlier == ((EarlierKey(SWARM_KEY, 0),) if is_new else ())

@@ -1,0 +1,98 @@
+"""One secret instead of tickets: what follows from it, and which run a node goes on with."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from gossip.errors import NetworkError, RunIsFinishedError, SpecError
+from gossip.live.node_folder import Home, NodeOptions, find_home, first_swarm_file, keep_keys
+from gossip.net.security import KeyPair
+from gossip.net.shared_secret import SharedSecret, read_shared_secret
+from gossip.runs import RunFolder
+from gossip.runs.swarmfile import write_swarm_file
+from gossip.spec import load
+
+EXPERIMENT = load("two-machines")
+SECRET = SharedSecret("a secret that nobody guesses, as it is drawn")
+ADDRESS = "gossip-0.gossip:7700"
+
+
+def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: Path) -> None:
+    """Each machine derives for itself whom to dial, and is let in there."""
+    path = tmp_path / "secret"
+    first, other = read_shared_secret(path, may_create=True), read_shared_secret(path, may_create=False)
+    assert path.stat().st_mode & 0o777 == 0o600
+    ticket = other.ticket("GOSSIP-0.gossip:7700", now=time.time())
+    assert ticket.seeds == ((ADDRESS, first.first_node.public),)
+    assert ticket.swarm_id == first.swarm_id
+    assert first.owner_key().public == other.owner_key().public
+    assert len({first.swarm_key, first.first_node.secret, first.first_node.public}) == 3
+
+
+def test_line_ends_that_an_editor_adds_are_no_part_of_the_secret(tmp_path: Path) -> None:
+    """One machine got it from a file, another from a variable."""
+    text = "0123456789abcdef" * 2
+    for name, data in {"unix": f"{text}\n", "windows": f"\ufeff{text}\r\n", "variable": text}.items():
+        (tmp_path / name).write_bytes(data.encode())
+    ids = {read_shared_secret(path, may_create=False).swarm_id for path in tmp_path.iterdir()}
+    assert ids == {SharedSecret(text).swarm_id}
+
+
+@pytest.mark.parametrize("data", [b"", b"swordfish\n", b"\xff\xfe\xfd" * 20], ids=["empty", "short", "no text"])
+def test_what_could_be_guessed_is_refused(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "secret").write_bytes(data)
+    with pytest.raises(NetworkError, match="expected 32 characters of text or more, as `openssl rand -hex 32`"):
+        read_shared_secret(tmp_path / "secret", may_create=True)
+
+
+def test_a_joiner_makes_no_secret(tmp_path: Path) -> None:
+    """It would be alone with it, and wait for ever."""
+    with pytest.raises(NetworkError, match="all nodes need this file"):
+        read_shared_secret(tmp_path / "secret", may_create=False)
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_address_is_expected_and_not_a_ticket() -> None:
+    with pytest.raises(NetworkError, match="expected HOST:PORT"):
+        SECRET.ticket("AH6LDAUY7KCNH472MBMFHVFEBTVRAZPLXPXTBUKWYKTOABVM4A34", now=time.time())
+
+
+# -- The run to go on with, where several nodes keep theirs in one volume -------------------------------
+
+
+def leave_run(folder: Path, keys: KeyPair) -> RunFolder:
+    """What a node of the secret's swarm leaves that was killed."""
+    run = RunFolder.create(EXPERIMENT, folder)
+    keep_keys(run, keys)
+    write_swarm_file(run.path, first_swarm_file(EXPERIMENT, SECRET.swarm_key, keys, ()))
+    return run
+
+
+def home(under: Path, *, joins: bool, run_dir: Path | None = None) -> Home:
+    ticket = SECRET.ticket(ADDRESS, now=time.time()) if joins else None
+    experiment = None if joins else EXPERIMENT
+    found = find_home(NodeOptions(run_dir=run_dir), experiment, ticket, SECRET, under)
+    found.leave()
+    return found
+
+
+def test_each_goes_on_with_a_run_of_its_own_kind(tmp_path: Path) -> None:
+    """The first node is the one that the others dial: none of them may become it, nor it one of them."""
+    first = leave_run(tmp_path / "first", SECRET.first_node)
+    other = leave_run(tmp_path / "other", KeyPair.new())
+    for joins, own, foreign in ((False, first, other), (True, other, first)):
+        past = home(tmp_path, joins=joins).past
+        assert past is not None and past.run == own
+        with pytest.raises(SpecError, match="holds a run, but"):
+            home(tmp_path, joins=joins, run_dir=foreign.path)
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_a_finished_run_is_not_begun_again(tmp_path: Path, joins: bool) -> None:
+    """Whatever restarts containers would train the same model for ever."""
+    leave_run(tmp_path / "other", KeyPair.new()).note(result={"outcome": "finished"})
+    with pytest.raises(RunIsFinishedError, match="the run of this secret is finished"):
+        home(tmp_path, joins=joins)

@@ -1,0 +1,140 @@
+"""Whoever knows a member's port but has no ticket is not heard."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+import zmq
+from loopback import SPEC, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until
+from zmq.utils import z85
+
+from gossip.net import listening
+from gossip.net.security import KeyPair, Refusal, Welcome, make_hello, mint_permit, parse_reply
+from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
+
+
+class Stranger:
+    """A DEALER that follows no rules but ZeroMQ's."""
+
+    def __init__(self, at: LoopbackNode, *, curve: bool = True, routing_id: bytes = b"") -> None:
+        self.keys = KeyPair.new()
+        self.at = at
+        self.context = zmq.Context()
+        self.socket = self.context.socket(zmq.DEALER)
+        self.socket.linger = 0
+        self.socket.setsockopt(zmq.RECONNECT_IVL, -1)
+        if routing_id:
+            self.socket.setsockopt(zmq.ROUTING_ID, routing_id)
+        if curve:
+            self.socket.curve_serverkey = z85.encode(at.key)
+            self.socket.curve_publickey = z85.encode(self.keys.public)
+            self.socket.curve_secretkey = z85.encode(self.keys.secret)
+        self.socket.connect(f"tcp://{at.address}")
+
+    def hello(self) -> bytes:
+        permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
+        return make_hello(permit, self.keys.public, self.at.key, SPEC, "")
+
+    def say(self, *frames: bytes) -> None:
+        with contextlib.suppress(zmq.Again):  # it was turned away already, and would wait for ever for a connection
+            self.socket.send_multipart(frames, zmq.NOBLOCK)
+
+    def answer(self) -> bytes:
+        poll_until(lambda: self.socket.poll(0), self.at)
+        return self.socket.recv()
+
+    def enter(self) -> Stranger:
+        self.say(self.hello())
+        assert isinstance(parse_reply(self.answer(), self.at.key), Welcome)
+        return self
+
+
+@pytest.fixture
+def make_stranger() -> Iterator[Callable[..., Stranger]]:
+    strangers: list[Stranger] = []
+
+    def make(at: LoopbackNode, **options: bool | bytes) -> Stranger:
+        strangers.append(Stranger(at, **options))  # type: ignore[arg-type]
+        return strangers[-1]
+
+    yield make
+    for stranger in strangers:
+        stranger.context.destroy(linger=0)
+
+
+def test_noise_on_the_port_changes_nothing(make_node: MakeNode) -> None:
+    member = make_node()
+    host, port = member.address.split(":")
+    with socket.create_connection((host, int(port))) as caller:
+        caller.sendall(b"GET / HTTP/1.1\r\n\r\n" + bytes(200))
+        poll_until(lambda: member.dropped["NO_HELLO"], member)
+    assert not member._listener._by_fd
+    assert {type(event) for event in member.said} == {FramesDropped}
+
+
+def test_a_client_without_curve_is_not_heard(make_node: MakeNode, make_stranger: Callable) -> None:
+    member = make_node()
+    make_stranger(member, curve=False).say(b"hello?")
+    poll_until(lambda: member.dropped["HANDSHAKE_FAILED"], member)
+    assert {type(event) for event in member.said} == {FramesDropped}
+
+
+def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeNode, make_stranger: Callable) -> None:
+    member = make_node()
+    stranger = make_stranger(member)
+    for _ in range(3):
+        stranger.say(b"header", b"body")
+    reply = parse_reply(stranger.answer(), member.key)
+    assert isinstance(reply, Refusal) and reply.code == "BAD_HELLO"
+    poll_until(lambda: not member._listener._by_fd, member)
+    assert member.dropped["NOT_ADMITTED"] == 2
+    assert [event.code for event in member.all(LinkRefused)] == ["BAD_HELLO"]
+    assert not member.all(FramesReceived) and not member.all(LinkUp)
+
+
+def test_who_says_nothing_at_all_is_cut(
+    make_node: MakeNode, make_stranger: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listening, "HELLO_TIMEOUT_S", 0.2)
+    member = make_node()
+    make_stranger(member)
+    poll_until(lambda: member.dropped["NO_HELLO"] and not member._listener._by_fd, member)
+
+
+def test_a_hello_taken_from_another_is_refused(make_node: MakeNode, make_stranger: Callable) -> None:
+    member = make_node()
+    honest, thief = make_stranger(member), make_stranger(member)
+    thief.say(honest.hello())
+    reply = parse_reply(thief.answer(), member.key)
+    assert isinstance(reply, Refusal) and reply.code == "BAD_TICKET"
+    assert not member.all(LinkUp)
+
+
+def test_a_routing_id_gives_nobody_anothers_voice_or_mail(make_node: MakeNode, make_stranger: Callable) -> None:
+    """Two members claim one routing id: the second is not heard at all, the first keeps what is sent to it."""
+    member = make_node()
+    victim = make_stranger(member, routing_id=b"twin").enter()
+    impostor = make_stranger(member, routing_id=b"twin")
+    impostor.say(impostor.hello())
+    impostor.say(b"I am the victim")
+    victim.say(b"so am I")
+    poll_until(lambda: member.all(FramesReceived), member)
+    assert member.send(victim.keys.public, [b"for the victim"], "membership")
+    assert victim.answer() == b"for the victim"
+    assert impostor.socket.poll(50) == 0
+    assert member.all(FramesReceived) == [FramesReceived(victim.keys.public, (b"so am I",))]
+
+
+def test_a_banned_key_is_cut_and_never_let_in_again(make_node: MakeNode) -> None:
+    member, banned = make_node(), make_node()
+    connect(banned, member)
+    member.ban(banned.key)
+    poll_until(lambda: banned.all(LinkDown), member, banned)
+    banned.dial(member.key, member.address)
+    poll_until(lambda: banned.all(LinkRefused), member, banned)
+    assert [event.code for event in banned.all(LinkRefused)] == ["NO_HANDSHAKE"]
+    assert not member.is_up(banned.key)

@@ -1,0 +1,236 @@
+"""Links over loopback: what either side hears of the other."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import zmq
+from loopback import LoopbackNode, MakeNode, connect, poll_until
+
+from gossip.net import dialing
+from gossip.net.dialing import Detour, _Attempts
+from gossip.net.security import KeyPair
+from gossip.net.sockets import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
+
+
+def test_two_members_meet_and_talk(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    connect(a, b)
+    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=b.address)]
+    assert b.all(LinkUp) == [LinkUp(a.key, dialed=False, address=a.address)]
+
+    assert a.send(b.key, [b"hello"], "membership")
+    assert b.send(a.key, [b"header", b"body" * 1000], "exchange")
+    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
+    assert b.all(FramesReceived) == [FramesReceived(a.key, (b"hello",))]
+    assert a.all(FramesReceived) == [FramesReceived(b.key, (b"header", b"body" * 1000))]
+
+
+def test_both_ledgers_tell_the_same_story(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    connect(a, b)
+    a.send(b.key, [b"x" * 300], "membership")
+    b.send(a.key, [b"h" * 50, b"y" * 5000], "exchange")
+    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
+    assert a.ledger.totals()["sent"] == b.ledger.totals()["received"]
+    assert b.ledger.totals()["sent"] == a.ledger.totals()["received"]
+
+
+def test_a_node_that_only_dials_out_is_answered_over_its_own_connection(make_node: MakeNode) -> None:
+    member, outbound = make_node(), make_node(listens=False)
+    connect(outbound, member)
+    assert member.all(LinkUp) == [LinkUp(outbound.key, dialed=False, address="")]
+    assert member.send(outbound.key, [b"answer"], "membership")
+    poll_until(lambda: outbound.all(FramesReceived), member, outbound)
+
+
+def test_two_that_dial_each_other_at_once_come_up_once(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    a.dial(b.key, b.address)
+    b.dial(a.key, a.address)
+    poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
+    assert len(a.all(LinkUp)) == len(b.all(LinkUp)) == 1
+
+    a.hang_up(b.key)
+    poll_until(lambda: b.all(LinkDown), a, b)
+    assert a.all(LinkDown) == [LinkDown(b.key, "we hung up")]
+    assert len(b.all(LinkDown)) == 1
+    assert not a.send(b.key, [b"gone"], "membership")
+
+
+def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    a.dial(b.key, b.address)
+    b.dial(a.key, a.address)
+    poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
+    b._drop_dialed(a.key, 0)
+    b._links_up[a.key] -= 1
+    poll_until(lambda: a._links_up[b.key] == 1, a, b)
+    assert not a.all(LinkDown)
+    for one, other in ((a, b), (b, a)):
+        assert one.send(other.key, [b"still here"], "membership")
+        poll_until(lambda other=other: other.all(FramesReceived), a, b)
+
+
+def test_last_words_arrive_before_the_hang_up(make_node: MakeNode) -> None:
+    """A goodbye is sent and the link closed at once: the other must still read it, from either side."""
+    for dials in (True, False):
+        a, b = make_node(), make_node()
+        connect(*((a, b) if dials else (b, a)))
+        a.send(b.key, [b"goodbye"], "membership")
+        a.hang_up(b.key)
+        poll_until(lambda b=b: b.all(LinkDown), a, b)
+        assert b.all(FramesReceived) == [FramesReceived(a.key, (b"goodbye",))]
+
+
+def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
+    """Its old connection may hang for seconds; nobody should send into it meanwhile."""
+    member, keys = make_node(), KeyPair.new()
+    before, after = make_node(keys=keys), make_node(keys=keys)
+    connect(before, member)
+    after.dial(member.key, member.address)
+    poll_until(lambda: after.is_up(member.key), after, member)
+    assert [type(event) for event in member.said] == [LinkUp, LinkDown, LinkUp]
+    assert member.send(keys.public, [b"to the living"], "membership")
+    poll_until(lambda: after.all(FramesReceived), after, member)
+
+
+def test_messages_beyond_the_limits_are_dropped_by_name(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    connect(a, b)
+    a.send(b.key, [b"x" * CONTROL_BYTES_MAX], "membership")
+    a.send(b.key, [b"x" * HEADER_BYTES_MAX, b"x" * BODY_BYTES_MAX], "exchange")
+    a.send(b.key, [b"x" * (CONTROL_BYTES_MAX + 1)], "membership")
+    a.send(b.key, [b"x" * (HEADER_BYTES_MAX + 1), b""], "exchange")
+    a.send(b.key, [b"x" * 3, b"", b""], "exchange")
+    a.send(b.key, [b""] * 1000, "exchange")
+    poll_until(lambda: b.dropped.total() == 4, a, b)
+    assert b.dropped == {"TOO_LARGE": 2, "TOO_MANY_FRAMES": 2}
+    assert {event.peer for event in b.all(FramesDropped)} == {a.key}
+    assert len(b.all(FramesReceived)) == 2
+
+    a.send(b.key, [b"", b"x" * (BODY_BYTES_MAX + 100)], "exchange")
+    poll_until(lambda: b.all(LinkDown), a, b)  # libzmq itself ends a link that sends such a frame
+
+
+def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> None:
+    a, b = make_node(), make_node()
+    connect(a, b)
+    body = bytes(BODY_BYTES_MAX)
+    queued = 0
+    stuck_since = time.monotonic()
+    while time.monotonic() < stuck_since + 0.2:  # full, and nothing moves any more
+        if a.send(b.key, [b"h", body], "exchange"):
+            queued, stuck_since = queued + 1, time.monotonic()
+        assert queued < 3 * QUEUE_MESSAGES
+    poll_until(lambda: len(b.all(FramesReceived)) == queued, b, a)
+    poll_until(lambda: a.send(b.key, [b"h", body], "exchange"), b, a)
+
+
+PEER = """
+import sys
+from loopback import LoopbackNode
+node = LoopbackNode()
+print(node.address, node.key.hex(), flush=True)
+while True:
+    node.poll(1.0)
+"""
+
+
+@contextlib.contextmanager
+def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
+    """A member in another process: (process, address, key)."""
+    here = Path(__file__).parent
+    with subprocess.Popen(
+        [sys.executable, "-c", PEER],
+        stdout=subprocess.PIPE,
+        text=True,
+        env=os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"},
+    ) as process:
+        try:
+            address, key = process.stdout.readline().split()  # type: ignore[union-attr]
+            yield process, address, bytes.fromhex(key)
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: signal.Signals) -> None:
+    """A dead process closes its sockets; a frozen one keeps them, and only its silence tells."""
+    node = make_node()
+    with peer_process() as (process, address, key):
+        node.dial(key, address)
+        poll_until(lambda: node.is_up(key), node)
+        process.send_signal(blow)
+        poll_until(lambda: node.all(LinkDown), node)
+    assert node.all(LinkDown) == [LinkDown(key, "the connection was lost")]
+
+
+def test_a_seed_that_never_answers_is_given_up(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The member exists but its loop is stuck: the handshake waits for its doorman until the deadline."""
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
+    node, stuck = make_node(), make_node()
+    node.dial(stuck.key, stuck.address)
+    poll_until(lambda: node.all(LinkRefused), node)
+    assert [event.code for event in node.all(LinkRefused)] == ["NO_HANDSHAKE"]
+
+
+def test_any_thread_can_wake_the_loop_and_a_closed_pipe_does_too(make_node: MakeNode) -> None:
+    node = make_node()
+    threading.Thread(target=node.wake).start()
+    assert node.poll(10.0) == []
+    reader, writer = os.pipe()
+    ended: list[bytes] = []
+    node.watch(reader, lambda: ended.append(os.read(reader, 1)))
+    os.close(writer)
+    node.poll(10.0)
+    os.close(reader)
+    assert ended == [b""]
+
+
+def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -> None:
+    def held() -> tuple[int, int]:
+        return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+
+    before = held()
+    a, b = LoopbackNode(), LoopbackNode()
+    connect(a, b)
+    a.dial(b"k" * 32, "192.0.2.1:1")  # never answers
+    a.send(b.key, [b"h", bytes(BODY_BYTES_MAX)], "exchange")  # never read
+    began = time.monotonic()
+    a.close()
+    b.close()
+    assert time.monotonic() - began < 1.0
+    # The kernel lists a thread for a moment after it was joined. What an earlier test held may go meanwhile.
+    poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
+    a.close()
+    a.wake()  # a worker that did not hear of it
+
+
+def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
+    """Half of a dial's time is too short for it over a slow line; but who answers directly is not led around."""
+    context, poller, keys, shares, led = zmq.Context(), zmq.Poller(), KeyPair.new(), [], []
+
+    def lead(number: str) -> str:
+        led.append(number)
+        return "127.0.0.1:1"
+
+    detour = Detour(lead)
+    for _ in range(4):
+        attempts = _Attempts(context, poller, keys, b"p" * 32, detour)
+        attempts.begin(["127.0.0.1:2"])
+        shares.append(attempts.share)
+        attempts.try_next()
+        attempts.close(0)
+    context.term()
+    assert shares == [0.5, 1.0, 0.5, 1.0] and led == ["127.0.0.1:2"] * 4

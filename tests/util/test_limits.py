@@ -1,0 +1,94 @@
+"""A container on a large machine: what counts is what it may use. Files as the kernel lays them out."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import psutil
+import pytest
+
+from gossip.util.limits import available_cores, available_memory
+
+MOUNT_1 = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
+MOUNT_2 = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
+OTHER = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
+
+
+def machine(root: Path, *, group: str, mounts: str, **files: str) -> Path:
+    """files: path below /sys/fs/cgroup, with __ for / and _dot_ for a dot."""
+    contents = {"proc/self/cgroup": group, "proc/self/mountinfo": OTHER + mounts}
+    contents |= {f"sys/fs/cgroup/{name.replace('__', '/').replace('_dot_', '.')}": text for name, text in files.items()}
+    for name, text in contents.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
+@pytest.fixture(autouse=True)
+def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+
+
+@pytest.mark.parametrize(
+    ("quota", "cores"),
+    [("max", 64), ("50000", 1), ("100000", 1), ("140000", 1), ("150000", 2), ("250000", 3), ("10000000", 64)],
+)
+def test_a_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
+    """64 threads with the time of 1.5 cores would stand still for most of each period."""
+    root = machine(tmp_path, group="0::/\n", mounts=MOUNT_2.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
+    assert available_cores(root) == cores
+
+
+def test_the_tightest_group_above_us_counts(tmp_path: Path) -> None:
+    """A service has no limit of its own, but its slice has."""
+    root = machine(
+        tmp_path,
+        group="0::/user.slice/a.service\n",
+        mounts=MOUNT_2.format(top="/"),
+        user_dot_slice__a_dot_service__cpu_dot_max="max 100000\n",
+        user_dot_slice__cpu_dot_max="300000 100000\n",
+        user_dot_slice__a_dot_service__memory_dot_max="900000\n",
+        user_dot_slice__memory_dot_max="500000\n",
+        user_dot_slice__a_dot_service__memory_dot_current="100000\n",
+        user_dot_slice__memory_dot_current="300000\n",
+        user_dot_slice__memory_dot_stat="anon 5\ninactive_file 50000\n",
+    )
+    assert available_cores(root) == 3
+    assert available_memory(root) == 500_000 - (300_000 - 50_000)
+
+
+@pytest.mark.parametrize("top", ["/", "/docker/ab12"], ids=["as the host sees it", "its own group alone"])
+def test_version_1_of_control_groups(tmp_path: Path, top: str) -> None:
+    """/proc/self/cgroup names the host's path, below which a container's files do not lie."""
+    place = "docker__ab12__" if top == "/" else ""
+    root = machine(
+        tmp_path,
+        group="4:memory:/docker/ab12\n2:cpu,cpuacct:/docker/ab12\n1:name=systemd:/docker/ab12\n0::/\n",
+        mounts=MOUNT_1.format(top=top, name="cpu,cpuacct") + MOUNT_1.format(top=top, name="memory"),
+        **{
+            f"cpu,cpuacct__{place}cpu_dot_cfs_quota_us": "200000\n",
+            f"cpu,cpuacct__{place}cpu_dot_cfs_period_us": "100000\n",
+            f"memory__{place}memory_dot_limit_in_bytes": "700000\n",
+            f"memory__{place}memory_dot_usage_in_bytes": "400000\n",
+            f"memory__{place}memory_dot_stat": "inactive_file 1\ntotal_inactive_file 100000\n",
+        },
+    )
+    assert available_cores(root) == 2
+    assert available_memory(root) == 400_000
+
+
+def test_without_limits_the_machine_counts(tmp_path: Path) -> None:
+    """-1 and a number near 2^63 are how version 1 says "none"."""
+    root = machine(
+        tmp_path,
+        group="4:memory:/\n2:cpu:/\n",
+        mounts=MOUNT_1.format(top="/", name="cpu") + MOUNT_1.format(top="/", name="memory"),
+        cpu__cpu_dot_cfs_quota_us="-1\n",
+        cpu__cpu_dot_cfs_period_us="100000\n",
+        memory__memory_dot_limit_in_bytes="9223372036854771712\n",
+        memory__memory_dot_usage_in_bytes="5\n",
+    )
+    for place in (root, tmp_path / "no Linux"):
+        assert available_cores(place) == 64
+        assert 0 < available_memory(place) <= psutil.virtual_memory().total

@@ -1,0 +1,160 @@
+"""Text files as people have them: whatever an editor, a mail or a web page made of one, it says the same."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from gossip.apps.sweep.sweep_file import read_sweep
+from gossip.errors import NetworkError, SpecError
+from gossip.identity.key_files import create_secret, read_secret
+from gossip.runs.swarmfile import NAME, SwarmFile, read_swarm_file, write_swarm_file
+from gossip.spec import load
+from gossip.util.text import decode, normalised, parse_json, parse_toml
+
+SPEC = """\
+name = "test"
+[data]
+recipe = "glyphs"    # läuft
+[model]
+preset = "mlp"
+[train]
+samples = 1000
+batch = 32
+learning_rate = 0.03
+"""
+SWEEP = """\
+spec = "test.toml"
+[grid]
+train.learning_rate = [0.03, 0.1]
+"""
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+# How a line of an experiment file comes out of an editor, a word processor or a browser.
+SPELLINGS = [
+    ("\n", "\r\n"),
+    ("\n", "\r"),
+    (" = ", "\u00a0=\u00a0"),
+    ("batch", "\u200bbatch"),
+    ("batch", "\ufeffbatch"),
+    ('"glyphs"', "“glyphs”"),
+    ('"glyphs"', "„glyphs“"),
+    ('"glyphs"', "‘glyphs’"),
+    ("0.03", "3e\u22122"),
+]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_experiment_and_sweep_in_every_encoding_of_an_editor(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "plain.toml").write_text(SPEC, encoding="utf-8")
+    (tmp_path / "test.toml").write_bytes(SPEC.encode(encoding))
+    assert load(tmp_path / "test.toml").hash == load(tmp_path / "plain.toml").hash
+    for text in (SWEEP, SWEEP.replace("\n", "\r\n"), SWEEP.replace(" = ", "\u00a0=\u00a0")):
+        (tmp_path / "sweep.toml").write_bytes(text.encode(encoding))
+        points = read_sweep(tmp_path / "sweep.toml", (), {}).points
+        assert [point["train.learning_rate"] for point in points] == [0.03, 0.1]
+
+
+@pytest.mark.parametrize(("old", "new"), SPELLINGS)
+def test_an_experiment_as_pages_and_mails_spell_it(tmp_path: Path, old: str, new: str) -> None:
+    (tmp_path / "plain.toml").write_text(SPEC, encoding="utf-8")
+    assert old in SPEC
+    (tmp_path / "test.toml").write_bytes(SPEC.replace(old, new).encode())
+    assert load(tmp_path / "test.toml").hash == load(tmp_path / "plain.toml").hash
+
+
+def test_what_strings_say_stays() -> None:
+    """Only the signs of TOML itself are mended."""
+    text = 'a = “it\'s”\nb = \'x\u00a0“y”\'\nc = """\n– ‘z’\n"""  # “comment\n'
+    assert parse_toml(text) == {"a": "it's", "b": "x\u00a0“y”", "c": "– ‘z’\n"}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("0.03", "0,03", ["line 9", "no commas"]),
+        ("0.03", ".03", ["line 9", "a digit before its point"]),
+        ("1000", "1,000", ["line 7", "no commas"]),
+        ('"mlp"', "mlp", ["line 5", "text stands in quotes"]),
+        ("32", "True", ["line 8", "small letters"]),
+    ],
+)
+def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
+    """Also below a line that was mended."""
+    path = tmp_path / "test.toml"
+    for text in (SPEC, SPEC.replace("name =", "name\u00a0=")):
+        path.write_text(text.replace(old, new), encoding="utf-8")
+        with pytest.raises(SpecError) as raised:
+            load(path)
+        for part in (str(path), *expected):
+            assert part in str(raised.value)
+
+
+def test_another_encoding_is_named_with_its_line(tmp_path: Path) -> None:
+    """Guessing it would be wrong now and then, and nobody would know."""
+    path = tmp_path / "test.toml"
+    path.write_bytes(SPEC.encode("latin-1"))
+    with pytest.raises(SpecError, match=r"test\.toml: .*line 3 is not in UTF-8; save the file as UTF-8"):
+        load(path)
+    with pytest.raises(ValueError, match="line 9 is not in UTF-16"):
+        decode(SPEC.strip().encode("utf-16")[:-1])
+    with pytest.raises(tomllib.TOMLDecodeError):
+        parse_toml("“")
+
+
+HEAD = "gossip test key 1 "
+SECRET = bytes(range(32))
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_a_key_file_that_went_through_a_mail(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "test.key"
+    create_secret(path, HEAD, SECRET)
+    text = path.read_text(encoding="utf-8").strip()
+    spaced = text.replace(" ", "\u00a0")
+    for pasted in (text, f"  {text}\r\n\r\n", f"> {text[:40]}\r\n> {text[40:]}\r\n", f"“{text}”", text.upper(), spaced):
+        path.write_bytes(pasted.encode(encoding, errors="replace"))
+        assert read_secret(path, HEAD, "a key") == SECRET
+    for damaged in (text[:-1], text + "0", text.replace("test", "rest"), text[len(HEAD) :], ""):
+        path.write_bytes(damaged.encode(encoding))
+        with pytest.raises(NetworkError, match=r"test\.key: not a key"):
+            read_secret(path, HEAD, "a key")
+
+
+def test_a_swarm_file_that_an_editor_saved(tmp_path: Path) -> None:
+    content = SwarmFile(swarm_id="00" * 8, swarm_key="11" * 32, spec_hash="22" * 8, key="33" * 32)
+    write_swarm_file(tmp_path, content)
+    text = (tmp_path / NAME).read_text(encoding="utf-8")
+    for encoding in ENCODINGS:
+        (tmp_path / NAME).write_bytes(text.replace("\n", "\r\n").encode(encoding))
+        assert read_swarm_file(tmp_path) == content
+
+
+def test_what_nests_without_end_is_refused_by_its_line() -> None:
+    """A person's file has lists in lists in tables. For more, Python has no stack, or takes minutes."""
+    assert parse_toml("a.b = [[[[{c.d = 1}]]]] # [[[[")["a"]["b"][0][0][0][0]["c"]["d"] == 1
+    for text, said in (
+        (f"a = 1\nb = {'[' * 5_000}", r"lists and tables more than 64 deep \(at line 2\)"),
+        (f"a = {'{b=' * 5_000}", "more than 64 deep"),
+        (f"a = 1\n{'b.' * 60_000}c = 1", r"a key of 65 parts \(at line 2\)"),
+        (f"a = {'9' * 5_000}", "4300 digits"),
+    ):
+        with pytest.raises(tomllib.TOMLDecodeError, match=said):
+            parse_toml(text)
+    for text in ("[" * 100_000, '{"a":' * 100_000):
+        with pytest.raises(ValueError, match="nest too deeply"):
+            parse_json(text)
+
+
+def test_letters_keep_their_accents_and_no_more() -> None:
+    """unicodedata takes eleven seconds for 64,000 of them in a row."""
+    assert normalised("NFC", "e\u0301" + "x" * 99) == "\u00e9" + "x" * 99
+    assert normalised("NFC", "a" + "\u0301\u0316" * 60_000 + "b") == "ab"
+
+
+def test_an_error_is_one_line_whatever_it_quotes() -> None:
+    """The end stays, which says what was expected."""
+    text = str(SpecError(f"a.toml: seed = '{'x' * 100_000}':\nexpected a whole number"))
+    assert text.startswith("a.toml: seed = 'xx") and text.endswith("x': expected a whole number")
+    assert len(text) < 1_100 and "\n" not in text
