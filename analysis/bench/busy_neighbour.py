@@ -172,7 +172,7 @@ def measure(name: str, rounds: int) -> Row:
         gaps += turns.gaps_s()
         done += len(turns.ends)
         busy_thread.begin()
-        threading.Event().wait(PERIOD_S)
+        time.sleep(PERIOD_S)
         alone += busy_thread.rest().gaps_s()
     busy_thread.close()
     ratios = [beside / quiet for quiet, beside in zip(quiet_s, beside_s, strict=True)]

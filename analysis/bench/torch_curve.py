@@ -28,7 +28,7 @@ from text_model import Averaged, Text, from_4_bits, mb_per_average, model_of, to
 
 from gossip.codec.answer import encode_answer
 from gossip.codec.offer import encode_offer
-from gossip.loop.external_trainer import Loop
+from gossip.loop.external_trainer import ExternalTrainer
 from gossip.torch.parameters import user_model
 
 WORKERS = 4
@@ -40,7 +40,7 @@ class Copy:
     def __init__(self, number: int, rate: float, text: Text, beta2: float) -> None:
         self.model, self.text = model_of(1), text
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, betas=(0.9, beta2))
-        self.loop = Loop(user_model(self.model, self.optimizer), number)
+        self.loop = ExternalTrainer(user_model(self.model, self.optimizer), number)
         self._velocity = np.zeros_like(self.loop.x)
 
     def step(self) -> None:

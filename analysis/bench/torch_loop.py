@@ -28,7 +28,7 @@ import torch
 from torch import nn
 
 import gossip.torch as gossip
-from gossip.loop.external_trainer import Loop, UserModel
+from gossip.loop.external_trainer import ExternalTrainer, UserModel
 from gossip.loop.member import LoopMember
 from gossip.loop.node import Wishes
 from gossip.torch.parameters import user_model
@@ -80,7 +80,7 @@ def joined(way: str, model: nn.Module, optimizer: Any, ticket: str, folder: Path
             yield lambda: None
     else:
         theirs = user_model(model, optimizer)
-        own = Loop(theirs, 1)
+        own = ExternalTrainer(theirs, 1)
         own.is_alone = False
         own.may_step.set()
         words = [sys.executable, __file__, "--node", ticket, str(folder), str(theirs.numbers.size), *theirs.names]

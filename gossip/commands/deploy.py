@@ -9,7 +9,7 @@ import os
 import shlex
 import signal
 import sys
-import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -194,7 +194,7 @@ def status(name: str, as_json: bool, watch: bool) -> None:
     if watch and console.is_terminal:
         with Live(status_table(operations, outcome, console), console=console, auto_refresh=False) as live:
             while True:
-                threading.Event().wait(WATCH_EVERY_S)
+                time.sleep(WATCH_EVERY_S)
                 outcome = operations.look()
                 live.update(status_table(operations, outcome, console), refresh=True)
     console.print(status_table(operations, outcome, console))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -132,7 +131,7 @@ def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> No
                 refresh()
             except GossipError as error:
                 click.echo(f"not refreshed, next try in {units.duration(every_s)}: {error}", err=True)
-        threading.Event().wait(min(LOOK_EVERY_S, every_s))
+        time.sleep(min(LOOK_EVERY_S, every_s))
     click.echo("the run is over")
 
 

@@ -13,7 +13,7 @@ import http.client
 import re
 import ssl
 import sys
-import threading
+import time
 import urllib.error
 import urllib.request
 from collections import Counter
@@ -34,7 +34,7 @@ NETWORK_TIMEOUT_S = 30.0  # for one connect or read, not for a whole file
 CHUNK_BYTES = 1 << 16
 PAUSES_S = (1.0, 3.0, 9.0)  # back-off between attempts; starts over whenever an attempt has got further than all before
 PAUSE_MAX_S = 60.0  # a server that asks for a longer pause (Retry-After) is given up
-WAIT = threading.Event().wait
+WAIT = time.sleep
 BUSY = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
 DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""

@@ -13,7 +13,6 @@ import shutil
 import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from types import FrameType
@@ -145,7 +144,7 @@ class QueuedNode:
 
     @staticmethod
     def _wait(seconds: float) -> None:
-        threading.Event().wait(seconds)
+        time.sleep(seconds)
 
     def _jobs(self) -> Mapping[int, BatchJob]:
         """The swarm's jobs; {} where this machine may not ask the queue."""

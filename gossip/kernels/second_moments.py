@@ -1,7 +1,7 @@
 """Averages Adam's second moments between two nodes, in 2 bits a number.
 
 Adam divides each step by r, the root mean square of the last gradients (Kingma & Ba 2015, arXiv:1412.6980). Where nodes
-have unlike data, most of them have hardly a gradient for what only the others' data need. Their r is tiny there, and
+have non-IID data, most of them have hardly a gradient for what only the others' data need. Their r is tiny there, and
 their steps are far too long: three members with other digits each lost 2.4 points of accuracy by it, though they
 averaged their parameters in every step.
 

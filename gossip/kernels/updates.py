@@ -1,6 +1,6 @@
-"""The sums by which a peer's move is judged (mixing/trust.py), in one pass over it.
+"""The sums by which a peer's update is judged (mixing/trust.py), in one pass over it.
 
-A move adds levels[n] * by[n] to block blocks[n]. blocks: int32[n]. levels: int8[n, BLOCK]. by: float32[n].
+An update adds levels[n] * by[n] to block blocks[n]. blocks: int32[n]. levels: int8[n, BLOCK]. by: float32[n].
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.compiling import kernel
 
-WATCHED_EVERY = 8  # of a block's coordinates, one in so many is kept of a peer's usual move
+WATCHED_EVERY = 8  # of a block's coordinates, one in so many is kept of a peer's mean update
 
 
 @kernel(fastmath={"reassoc"})
 def products(vector, blocks, levels, by):
-    """(v . c, |v|^2 |c|^2) of a move c and of v, the same blocks of a vector. vector: float32[all blocks, BLOCK]."""
+    """(v . c, |v|^2 |c|^2) of an update c and of v, the same blocks of a vector. vector: float32[all blocks, BLOCK]."""
     both = first = second = 0.0
     for n in range(blocks.size):
         block = blocks[n]
@@ -31,26 +31,26 @@ def products(vector, blocks, levels, by):
 
 
 @kernel(fastmath={"reassoc"})
-def follow_way(way, stride, weight, blocks, levels, by):
-    """As `products`, with a peer's usual move; then way += weight * (move - way), in place.
+def follow_direction(direction, stride, weight, blocks, levels, by):
+    """As `products`, with a peer's mean update; then direction += weight * (update - direction), in place.
 
-    way: float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], of every `stride`-th block.
+    direction: float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], of every `stride`-th block.
     """
     both = first = second = 0.0
     for n in range(blocks.size):
         if blocks[n] % stride == 0:
             row = blocks[n] // stride
             for c in range(BLOCK // WATCHED_EVERY):
-                usual, now = np.float64(way[row, c]), np.float64(by[n]) * levels[n, c * WATCHED_EVERY]
+                usual, now = np.float64(direction[row, c]), np.float64(by[n]) * levels[n, c * WATCHED_EVERY]
                 both, first, second = both + usual * now, first + usual * usual, second + now * now
-                way[row, c] = usual + weight * (now - usual)
+                direction[row, c] = usual + weight * (now - usual)
     return both, first * second
 
 
 @kernel
-def judge(slope, way, stride, weight, blocks, levels, by):
-    """`products` with `slope`, then `follow_way`: four numbers. Calls take longer than these sums of a small move."""
-    return products(slope, blocks, levels, by) + follow_way(way, stride, weight, blocks, levels, by)
+def judge(gradient, direction, stride, weight, blocks, levels, by):
+    """`products` with `gradient`, then `follow_direction`, in one call: for a small update, calls dominate."""
+    return products(gradient, blocks, levels, by) + follow_direction(direction, stride, weight, blocks, levels, by)
 
 
 @kernel

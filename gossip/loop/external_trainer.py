@@ -74,7 +74,7 @@ class OwnMoments:
         """The user's optimizer goes on with what it has."""
 
 
-class Loop:
+class ExternalTrainer:
     """Counts the user's steps, and keeps model and x together. For the node it is a trainer: training/interface.py."""
 
     def __init__(self, model: UserModel, seed: int, steps: int = 0) -> None:

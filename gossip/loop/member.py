@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any
 
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.loop.external_trainer import Loop, UserModel
+from gossip.loop.external_trainer import ExternalTrainer, UserModel
 from gossip.loop.node import BackgroundNode, Wishes
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
@@ -58,7 +58,7 @@ class LoopMember:
             if before is not None and before.node_key == past.node_key:
                 past = before  # with the notes that belong to the model as it is
             wishes = replace(wishes, past=past)
-        self._loop = Loop(model, secrets.randbits(63), steps=0 if wishes.past is None else wishes.past.steps)
+        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=0 if wishes.past is None else wishes.past.steps)
         self._node = BackgroundNode(self._loop, experiment, wishes, lock)
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0

@@ -19,7 +19,7 @@ from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Addresses, Past, keep_keys
 from gossip.live.node_start import Entry, NodeOptions, enter, enter_again, listen, move_in
-from gossip.loop.external_trainer import Loop, first_difference
+from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.mirror import Vector
 from gossip.loop.others_models import mean_with
 from gossip.loop.records import member_records
@@ -55,7 +55,9 @@ class Wishes(NodeOptions):
 class BackgroundNode:
     """Begins when it is made. What is read here at any time the node's thread writes about once a second."""
 
-    def __init__(self, loop: Loop, experiment: Experiment, wishes: Wishes, lock: RunLock | None = None) -> None:
+    def __init__(
+        self, loop: ExternalTrainer, experiment: Experiment, wishes: Wishes, lock: RunLock | None = None
+    ) -> None:
         """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
 
         lock: on the folder of a member that comes back; released at the end.

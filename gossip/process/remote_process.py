@@ -85,7 +85,7 @@ def main(words: Sequence[str]) -> int:
     began = time.monotonic()
     status = process.wait()
     if status == LOST and time.monotonic() > began + CONNECTED_S:
-        threading.Event().wait(GONE_S)  # whoever hears that the command has ended relies on it
+        time.sleep(GONE_S)  # whoever hears that the command has ended relies on it
     return status
 
 

@@ -293,6 +293,7 @@ RENAMED = {
     "gossip.live.checkpointing": {"Keeper": "Checkpointing"},
     "gossip.live.find_swarm": {"Whereabouts": "FoundSwarm", "whereabouts_of": "swarm_of_run"},
     "gossip.net.name_lookup": {"Names": "NameLookup"},
+    "gossip.loop.external_trainer": {"Loop": "ExternalTrainer"},
     "gossip.live.workers": {"LoopWorkers": "LiveWorkers"},
     "gossip.process.batch_systems": {"Job": "BatchJob"},
     "gossip.process.child_guard": {"Lifeline": "ChildGuard"},

@@ -19,7 +19,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -90,7 +89,7 @@ def run_job(number: str, shell: str) -> None:
             kill_at = time.monotonic() + KILL_DELAY_S
         if time.monotonic() > kill_at:
             break
-        threading.Event().wait(LOOK_EVERY_S)
+        time.sleep(LOOK_EVERY_S)
     send(number, signal.SIGKILL)
 
 
@@ -111,7 +110,7 @@ def send(number: str, what: int) -> None:
     """A signal to all processes of a job."""
     session = file(number, "session")
     while not session.exists() or not session.read_text().endswith("\n"):
-        threading.Event().wait(LOOK_EVERY_S)
+        time.sleep(LOOK_EVERY_S)
     for pid in members(int(session.read_text())):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, what)

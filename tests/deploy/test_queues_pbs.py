@@ -6,7 +6,7 @@ import json
 import os
 import signal
 import sys
-import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -133,7 +133,7 @@ def test_a_job_ends_itself_in_time_and_submits_the_next(
 ) -> None:
     """PBS sends no signal before the time is over, and lets no user put a running job back."""
     with pytest.raises(SystemExit), job._time_limit():
-        threading.Event().wait(20.0)
+        time.sleep(20.0)
     monkeypatch.chdir(home.path)
     (home.path.parent / "bin" / "full").touch()
     job._queue_again()

@@ -20,7 +20,7 @@ import gossip
 from gossip.errors import GossipError
 from gossip.live.workers import LiveWorkers
 from gossip.loop import external_trainer
-from gossip.loop.external_trainer import Loop, first_difference
+from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.member import LoopMember
 from gossip.loop.node import Wishes
 from gossip.loop.saved_member import read_saved_member
@@ -37,7 +37,7 @@ def step(member: LoopMember, weights: Weights, goal: float) -> None:
     weights.w -= 0.05 * (1 - member.progress) * (weights.w - goal)
     member.log(loss=abs(goal))
     member.step()
-    threading.Event().wait(0.002)  # a step takes its time
+    time.sleep(0.002)  # a step takes its time
 
 
 def train(member: LoopMember, weights: Weights, goal: float) -> None:
@@ -73,7 +73,7 @@ def steps_made(members: list[LoopMember], steps_s: list[float], steps: int) -> l
     def train(number: int) -> None:
         with members[number] as member:
             while not member.is_over:
-                threading.Event().wait(steps_s[number])  # a step takes its time
+                time.sleep(steps_s[number])  # a step takes its time
                 before = sum(made)
                 member.step()
                 made[number] += 1
@@ -159,7 +159,7 @@ def test_a_loop_reports_ever_sooner_as_the_end_comes_near(monkeypatch: pytest.Mo
     monkeypatch.setattr(
         external_trainer, "time", SimpleNamespace(monotonic=lambda: 0.0)
     )  # no report is due by the clock
-    loop, reported = Loop(model(Weights()), seed=1), []
+    loop, reported = ExternalTrainer(model(Weights()), seed=1), []
     loop.set_progress(0.0, 1 / 64)
     for _ in range(64):
         loop.count()
@@ -172,7 +172,7 @@ def test_a_loop_reports_ever_sooner_as_the_end_comes_near(monkeypatch: pytest.Mo
 def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
     """The node would report each second that it waits for one."""
     told: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-    loop = Loop(model(Weights()), seed=1)
+    loop = ExternalTrainer(model(Weights()), seed=1)
     workers = LiveWorkers(loop, EffectStages(loop), 1, told.put)
     workers.submit(ev.SaveCheckpoint({}))
     assert isinstance(told.get(timeout=30.0), ev.CheckpointSaved)
@@ -182,7 +182,7 @@ def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
 def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     """It began with a copy of which some pieces were many steps older than others."""
     weights = Weights(piece=100)
-    loop = Loop(model(weights), seed=1)
+    loop = ExternalTrainer(model(weights), seed=1)
     loop.period = 100_000  # no copy is due
     loop.is_over = lambda: not loop.may_step.is_set()
     loop.begin(0)
@@ -190,13 +190,13 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     def train() -> None:
         while loop.may_step.is_set():
             weights.w += 1.0
-            threading.Event().wait(0.002)
+            time.sleep(0.002)
             loop.on_step()
 
     thread = threading.Thread(target=train)
     thread.start()
     while loop.steps < 5:
-        threading.Event().wait(0.001)
+        time.sleep(0.001)
     with loop.lock:
         loop.pause()
         taken = loop.x[:700].copy()
@@ -212,19 +212,19 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
         while not member.is_over:
             weights.w += 1.0
             member.step()
-            threading.Event().wait(0.005)
+            time.sleep(0.005)
         made = weights.w[0]
         for _ in range(more):  # of a loop that looks at the end of an epoch only
             weights.w += 1.0
             member.step()
-            threading.Event().wait(0.2)
+            time.sleep(0.2)
     assert made <= weights.w[0] <= made + more
 
 
 def test_a_loop_that_has_ended_is_not_waited_for() -> None:
     """The last steps are in the copy, and the averaging begins at once."""
     weights = Weights()
-    loop = Loop(model(weights), seed=1)
+    loop = ExternalTrainer(model(weights), seed=1)
     loop.begin(0)
     loop.period = 1_000
     loop.on_step()
@@ -240,7 +240,7 @@ def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.Monke
     """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
     clock, weights = [0.0], Weights(start=1.0)
     monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: clock[0]))
-    loop = Loop(model(weights), seed=1)
+    loop = ExternalTrainer(model(weights), seed=1)
     loop.may_step.set()
     loop.is_alone = False
     turn = loop._mirror.turn
@@ -290,7 +290,7 @@ def test_one_that_is_far_behind_gets_the_swarms_model(tmp_path: Path) -> None:
     other._node.stop("as if killed")
     thread = beside(first, weights, 5.0)
     while first.progress < 0.1:
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
     again = Weights(start=-100.0)
     back = LoopMember(model(again), wishes(tmp_path / "b", past=past), 0, "numbers")
     for _ in range(2_000):
@@ -344,7 +344,7 @@ def test_invalid_numbers_stay_at_home(tmp_path: Path) -> None:
             while True:
                 weights.w[3] = np.nan
                 member.step()
-                threading.Event().wait(0.001)
+                time.sleep(0.001)
 
 
 def test_a_loop_without_steps_is_told(tmp_path: Path) -> None:
@@ -391,7 +391,7 @@ def test_the_members_mean_can_be_looked_at(tmp_path: Path) -> None:
     while not any(record["loss"] == 0.25 for record in first.status()):
         assert time.monotonic() < deadline
         others[0].step()
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
     records = first.status()
     assert [record["is_self"] for record in records] == [True, False, False] and records[0]["key"] == first.key.hex()
     assert max(record["step"] for record in records) > 0 and all(record["bytes_sent"] > 0 for record in records)
@@ -463,14 +463,14 @@ def wait_until(is_so: Callable[[], bool], within_s: float = 15.0) -> None:
     deadline = time.monotonic() + within_s
     while not is_so():
         assert time.monotonic() < deadline
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
 
 
 def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is time for a piece after each step. The whole model was copied anew for each piece of its momentum."""
     clock = itertools.count()
     monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: next(clock)))
-    loop = Loop(replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1)
+    loop = ExternalTrainer(replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1)
     for _ in range(2 * 2 * 7):  # each piece of both is begun, and ended
         loop._copy_some()
     assert loop._rounds == 1
@@ -479,7 +479,7 @@ def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyP
 def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
     """Without the one that pulled, a correction would push the model on and on."""
     weights = Weights()
-    loop = Loop(model(weights), seed=1)
+    loop = ExternalTrainer(model(weights), seed=1)
     loop.is_alone = False
     pull = np.arange(1, dtype=np.int32), np.ones(1, np.float32), np.ones(256, np.int8), np.zeros(1, np.bool_)
 
@@ -501,11 +501,11 @@ def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
     assert [step() for _ in range(3)] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("copies", [Loop._copy_some, Loop.refresh])
-def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[Loop], None]) -> None:
+@pytest.mark.parametrize("copies", [ExternalTrainer._copy_some, ExternalTrainer.refresh])
+def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[ExternalTrainer], None]) -> None:
     """Under Adam all move about equally far. Running statistics have no gradient, and must not starve for that."""
     weights, squares = Weights(size=4 * 256), Weights(size=4 * 256)
-    loop = Loop(model(weights, second_moments=squares), seed=1)
+    loop = ExternalTrainer(model(weights, second_moments=squares), seed=1)
     weights.w += np.repeat(np.float32([1.2, 1.0, 1.1, 1.0]), 256)
     squares.w += np.repeat(np.float32([1e-4, 1.0, 1e-4, 0.0]), 256)
     loop.count()
@@ -518,7 +518,7 @@ def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[Loo
 def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     """As when the others end the run between two of our steps. Taking their mean then ended in a KeyError."""
     weights = Weights(start=1.0)
-    loop = Loop(model(weights), seed=1)
+    loop = ExternalTrainer(model(weights), seed=1)
     loop.x[:] += 1.0
     assert not loop._mirror.turn(lambda: False)
     with loop.shows(np.zeros_like):
@@ -536,6 +536,6 @@ def test_a_move_far_longer_than_those_of_other_peers_is_cut() -> None:
         loop.replica.mixer.respond(loop.x, mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
         return float(np.sqrt(np.mean((loop.x - before) ** 2)))
 
-    loop = Loop(model(Weights(start=1.0)), seed=1)
+    loop = ExternalTrainer(model(Weights(start=1.0)), seed=1)
     assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
     assert moved_by(b"bad", 0.2) < 0.03

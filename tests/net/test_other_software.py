@@ -10,6 +10,7 @@ import itertools
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -83,7 +84,7 @@ def pace(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
 
     def connect_and_be_kept_waiting(self: zmq.Socket, address: str) -> object:
         connected = connect(self, address)
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
         return connected
 
     if request.param == "a busy machine":

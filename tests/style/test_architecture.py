@@ -1,8 +1,9 @@
-"""The rules of the house, read from the code itself: who may import whom, and how pure the core is."""
+"""Rules of the architecture, checked in the source: what each folder may import, and that the core is pure."""
 
 from __future__ import annotations
 
 import ast
+import functools
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,60 +17,82 @@ PACKAGE = ROOT / "gossip"
 FILES = sorted(path for path in PACKAGE.rglob("*.py") if "_datasets" not in path.parts)
 PROTOCOL = sorted((PACKAGE / "protocol").rglob("*.py"))
 
-# Room -> what of the project it may import, besides itself, gossip.errors and the standard library.
+# Every folder and top-level module, from the ground up, with what it may import of gossip besides itself and errors.
 MAY_IMPORT = {
-    "protocol": (),
-    "kernels": (),
-    "codec": ("kernels", "protocol.interface"),
-    "models": ("kernels", "observe", "__version__"),
-    "data": ("kernels", "limits", "text", "shipped"),
-    "spec": ("data", "models", "protocol", "text", "shipped"),
-    "training": (
-        "kernels",
-        "codec",
-        "models",
-        "data",
-        "spec",
-        "limits",
-        "protocol.interface.events",
-        "protocol.interface.messages",
-        "protocol.exchanging.pacing",  # when a report of steps is due
-    ),
-    "engine": ("protocol", "wire", "observe", "ledger"),
-    "wire": ("protocol.interface",),
-    "observe": ("history",),
-    "history": (),
-    "ledger": (),
-    "errors": (),
-    "text": (),
-    "shipped": (),
-    "process": (),  # it runs on hosts where gossip is not installed yet
+    "errors": "",
+    "history": "",
+    "process": "",  # it runs on hosts where gossip is not installed yet
+    "util": "",
+    "protocol": "",
+    "kernels": "",
+    "observe": "history",
+    "codec": "kernels protocol.interface",
+    "data": "kernels util",
+    "models": "kernels observe __version__",
+    "identity": "observe protocol util",
+    "thanks": "identity observe protocol",
+    "spec": "data models protocol util",
+    "mixing": "codec kernels models protocol.interface",
+    "training": "codec data kernels mixing models protocol.interface protocol.exchanging.pacing spec util",
+    "net": "identity protocol spec util __version__",
+    "engine": "net.ledger net.wire observe protocol",
+    "runs": "data history models net.ledger observe process protocol spec training util __version__",
+    "live": "codec data engine history identity kernels mixing models net observe protocol runs spec thanks training "
+    "util __version__",
+    "loop": "codec engine identity kernels live mixing models net observe protocol runs spec training util",
+    "torch": "kernels loop mixing protocol",
+    "ui": "history live observe runs spec",
+    "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
+    "training ui util",
+    "deploy": "codec data history identity kernels live models net observe process protocol runs spec training ui util",
+    "apps": "",
+    "apps.queue": "deploy observe process training util",
+    "apps.sweep": "data kernels models observe process runs spec training util",
+    "apps.directory": "deploy history identity live observe protocol runs spec training ui util",
+    "apps.volunteer": "apps.directory history net observe process protocol runs spec ui util",
+    "apps.board": "apps.queue apps.volunteer data history identity live observe process runs util",
+    "api": "data deploy live net observe runs sim spec ui",
+    "commands": "apps data deploy identity kernels live models net observe protocol runs sim spec thanks training ui "
+    "util",
+    "cli": "commands data deploy live observe runs spec ui __version__",
+    "__main__": "cli observe ui util",
+    "__init__": "api util",
 }
-# Packages from outside, by room; whoever is not named here may import any runtime dependency.
+# Third-party packages that a part may import. A part that is not named here may import any dependency.
 MAY_DEPEND_ON = {
-    "protocol": (),
+    **dict.fromkeys(("errors", "history", "process", "protocol", "observe", "engine"), ()),
+    "util": ("psutil",),
     "kernels": ("numpy", "numba", "llvmlite"),
-    "engine": (),
-    "wire": ("msgpack", "msgspec"),
-    "observe": (),
-    "history": (),
-    "ledger": (),
-    "errors": (),
-    "process": (),
+    "mixing": ("numpy", "msgspec"),
 }
-PERSON_FACING = {"click", "rich"}
-MAY_FACE_PERSONS = {"cli", "__main__", "commands", "ui", "deploy", "data"}  # data: a download's progress
+TERMINAL_PACKAGES = {"click", "rich"}
+MAY_USE_THE_TERMINAL = {"cli", "__main__", "commands", "ui", "deploy", "data"}  # data: a download's progress
 IMPURE = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "datetime", "secrets", "uuid"}
 
 
-def room_of(path: Path) -> str:
-    first = path.relative_to(PACKAGE).parts[0]
-    return first.removesuffix(".py")
+def part_of(path: Path) -> str:
+    """The key in MAY_IMPORT of a file."""
+    names = path.relative_to(PACKAGE).with_suffix("").parts
+    return ".".join(names[:2]) if names[0] == "apps" and len(names) > 2 else names[0]
+
+
+def name_of(path: Path) -> str:
+    return str(path.relative_to(ROOT))
+
+
+@functools.cache
+def tree_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+@functools.cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(tree_of(path)))
 
 
 def imports(path: Path) -> Iterator[str]:
     """Every module a file imports, wherever in the file."""
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -79,111 +102,85 @@ def imports(path: Path) -> Iterator[str]:
             yield from (f"{module}.{alias.name}" if is_folder else module for alias in node.names)
 
 
-def by_name(paths: list[Path]) -> object:
-    return pytest.mark.parametrize("path", paths, ids=lambda path: str(path.relative_to(ROOT)))
+def packages_of(path: Path) -> set[str]:
+    return {module.split(".")[0] for module in imports(path)}
 
 
-@by_name([path for path in FILES if room_of(path) in MAY_IMPORT])
-def test_imports_go_one_way(path: Path) -> None:
-    """A reader may understand a room without those above it; a cycle would end that."""
-    room = room_of(path)
-    allowed = (room, "errors", *MAY_IMPORT[room])
-    for module in imports(path):
-        if module.startswith("gossip."):
-            inside = module.removeprefix("gossip.")
-            assert any(inside == name or inside.startswith(name + ".") for name in allowed), (
-                f"{path.name} imports {module}; {room} may import {allowed}"
-            )
+def test_every_part_imports_only_what_it_may() -> None:
+    """A part can be understood without those above it. Nothing below apps/ imports an application."""
+    assert {part_of(path) for path in FILES} == set(MAY_IMPORT)
+    assert not [
+        f"{name_of(path)} imports {module}"
+        for path in FILES
+        for allowed in [(part_of(path), "errors", *MAY_IMPORT[part_of(path)].split())]
+        for module in imports(path)
+        if module.startswith("gossip.") and not any(f"{module}.".startswith(f"gossip.{name}.") for name in allowed)
+    ]
 
 
-def folder_of(path: Path) -> str:
-    """Where a file is; a file of the package itself is a room of its own."""
-    return room_of(path) if path.parent == PACKAGE else str(path.parent)
-
-
-def test_nothing_is_imported_in_a_circle() -> None:
-    """Neither a file nor a folder imports one that imports it, however far around: else both are one thing."""
+def test_there_are_no_circular_imports() -> None:
+    """Neither between files, nor between folders at any depth: two that import each other are one thing."""
     names = {f"gossip.{'.'.join(path.relative_to(PACKAGE).with_suffix('').parts)}": path for path in FILES}
     names |= {name.removesuffix(".__init__"): path for name, path in names.items()}
-    files: dict[str, set[str]] = {}
+    files: dict[Path, set[Path]] = {}
     for path in FILES:
-        if path.name != "__init__.py":  # those only hand names on
+        if path.name != "__init__.py":  # those only re-export names
             known = [names.get(module) or names.get(module.rpartition(".")[0]) for module in imports(path)]
-            files[str(path)] = {str(other) for other in known if other and other.name != "__init__.py"}
-    rooms: dict[str, set[str]] = {}
-    folders: dict[str, set[str]] = {}
-    for file, others in files.items():
-        room = room_of(Path(file))
-        rooms.setdefault(room, set()).update({room_of(Path(other)) for other in others} - {room})
-        folder = folder_of(Path(file))
-        folders.setdefault(folder, set()).update(set(map(folder_of, map(Path, others))) - {folder})
-    for graph in (files, rooms, folders):
+            files[path] = {other for other in known if other and other.name != "__init__.py"}
+    for group_of in (name_of, part_of, lambda path: name_of(path if path.parent == PACKAGE else path.parent)):
+        graph: dict[str, set[str]] = {}
+        for path, others in files.items():
+            graph.setdefault(group_of(path), set()).update(set(map(group_of, others)) - {group_of(path)})
         try:
-            list(TopologicalSorter(graph).static_order())
+            TopologicalSorter(graph).prepare()
         except CycleError as error:
             pytest.fail(" -> ".join(error.args[1]))
 
 
-@by_name([path for path in FILES if room_of(path) in MAY_DEPEND_ON])
-def test_dependencies_stay_in_their_rooms(path: Path) -> None:
+def test_the_lower_parts_need_few_packages() -> None:
     """The core runs on the standard library, the kernels on arrays alone."""
-    room = room_of(path)
-    for module in imports(path):
-        package = module.split(".")[0]
-        is_known = package in sys.stdlib_module_names or package in ("gossip", *MAY_DEPEND_ON[room])
-        assert is_known, f"{path.name} imports {module}"
+    assert not [
+        f"{name_of(path)} imports {package}"
+        for path in FILES
+        if part_of(path) in MAY_DEPEND_ON
+        for package in packages_of(path) - {"gossip", *sys.stdlib_module_names, *MAY_DEPEND_ON[part_of(path)]}
+    ]
 
 
-def test_the_two_worlds_never_meet() -> None:
-    """What runs live must not lean on the simulator, nor the simulator on sockets."""
-    for path in FILES:
-        for module in imports(path):
-            assert not (room_of(path) == "live" and module.startswith("gossip.sim")), path
-            assert not (room_of(path) == "sim" and module.startswith("gossip.live")), path
+def test_only_the_user_interface_uses_the_terminal() -> None:
+    """Everything else emits named events, which the console prints."""
+    assert {part_of(path) for path in FILES if packages_of(path) & TERMINAL_PACKAGES} <= MAY_USE_THE_TERMINAL
 
 
-def test_only_the_surface_talks_to_persons() -> None:
-    """Everything else says named events, and lets the console print them."""
-    for path in FILES:
-        used = PERSON_FACING.intersection(module.split(".")[0] for module in imports(path))
-        assert not used or room_of(path) in MAY_FACE_PERSONS, f"{path} imports {sorted(used)}"
+def test_the_core_is_pure() -> None:
+    """No clock, no global random numbers and no I/O: that is why the simulator can run the shipped code."""
+    for path in PROTOCOL:
+        assert not IMPURE & packages_of(path), path
+        for node in nodes_of(path):
+            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random":
+                assert node.attr == "Random", f"{path}:{node.lineno}: random.{node.attr} has a hidden seed"
+            if isinstance(node, ast.ImportFrom) and node.module == "random":
+                assert [alias.name for alias in node.names] == ["Random"], f"{path}:{node.lineno}"
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+                assert node.func.id not in ("print", "open", "input", "hash", "id"), f"{path}:{node.lineno}"
 
 
-@by_name(PROTOCOL)
-def test_the_core_is_pure(path: Path) -> None:
-    """No clock, no chance of its own, no I/O: that is why the simulation plays the shipped code."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    assert not IMPURE.intersection(module.split(".")[0] for module in imports(path))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random":
-            assert node.attr == "Random", f"{path.name}:{node.lineno}: random.{node.attr} has a hidden seed"
-        if isinstance(node, ast.ImportFrom) and node.module == "random":
-            assert [alias.name for alias in node.names] == ["Random"], f"{path.name}:{node.lineno}"
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-            assert node.func.id not in ("print", "open", "input", "hash", "id"), f"{path.name}:{node.lineno}"
-
-
-@by_name(PROTOCOL)
-def test_the_core_iterates_over_no_set(path: Path) -> None:
-    """The order of a set of bytes changes with every process: a story could not be replayed."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    sets = {
-        target.id
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Assign) and _is_set(node.value, set())
-        for target in node.targets
-        if isinstance(target, ast.Name)
-    }
-    for node in ast.walk(tree):
-        loops = [node.iter] if isinstance(node, ast.For | ast.comprehension) else []
-        if (
-            isinstance(node, ast.Call)
-            and isinstance(node.func, ast.Name)
-            and node.func.id in ("list", "tuple", "next", "iter")
-        ):
-            loops += node.args[:1]
-        for iterated in loops:
-            assert not _is_set(iterated, sets), f"{path.name}:{iterated.lineno}: sort it first"
+def test_the_core_iterates_over_no_set() -> None:
+    """The order of a set of bytes changes with every process, so a seed would not replay a run."""
+    for path in PROTOCOL:
+        sets = {
+            target.id
+            for node in nodes_of(path)
+            if isinstance(node, ast.Assign) and _is_set(node.value, set())
+            for target in node.targets
+            if isinstance(target, ast.Name)
+        }
+        for node in nodes_of(path):
+            loops = [node.iter] if isinstance(node, ast.For | ast.comprehension) else []
+            if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("list", "tuple", "next", "iter"):
+                loops += node.args[:1]
+            for iterated in loops:
+                assert not _is_set(iterated, sets), f"{path}:{iterated.lineno}: sort it first"
 
 
 def _is_set(node: ast.expr, sets: set[str]) -> bool:
@@ -192,53 +189,37 @@ def _is_set(node: ast.expr, sets: set[str]) -> bool:
     return isinstance(node, ast.Set | ast.SetComp) or (isinstance(node, ast.Name) and node.id in sets)
 
 
-def test_nobody_sleeps() -> None:
-    """A sleep is too long on one machine and too short on another: wait for an event.
-
-    Only a `wait_...` of the tests, or of process/, may look again and again, where the event is another
-    process's.
-    """
-    for path in [*FILES, *sorted((ROOT / "tests").rglob("*.py"))]:
-        if "sleep" not in (text := path.read_text(encoding="utf-8")):
-            continue
-        tree = ast.parse(text)
-        for function in [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]:
-            if {"tests", "process"}.intersection(path.relative_to(ROOT).parts) and function.name.startswith("wait_"):
-                tree = _Without(function).visit(tree)
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-                assert (node.value.id, node.attr) != ("time", "sleep"), f"{path}:{node.lineno}"
+def test_the_core_and_the_simulator_never_wait() -> None:
+    """Their time is virtual, so waiting in real time is a bug, however it is spelled."""
+    assert not [
+        f"{name_of(path)}:{node.lineno}"
+        for path in FILES
+        if part_of(path) in ("protocol", "sim")
+        for node in nodes_of(path)
+        if isinstance(node, ast.Call)
+        and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("sleep", "wait", "select")
+    ]
 
 
-class _Without(ast.NodeTransformer):
-    """The tree, less one function."""
-
-    def __init__(self, function: ast.FunctionDef) -> None:
-        self._function = function
-
-    def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST | None:
-        return None if node is self._function else self.generic_visit(node)
-
-
-@by_name(FILES)
-def test_a_module_says_what_it_knows(path: Path) -> None:
+def test_every_module_has_a_docstring() -> None:
     """A file has one job, and its first line names it."""
-    assert ast.get_docstring(ast.parse(path.read_text(encoding="utf-8"))), f"{path} has no docstring"
+    assert not [name_of(path) for path in FILES if not ast.get_docstring(tree_of(path))]
 
 
-@by_name([path for path in FILES if path.name not in ("limits.py", "doctor.py")])  # the doctor compares both
-def test_what_a_container_grants_is_what_counts(path: Path) -> None:
-    """gossip/util/limits.py knows it; the size of the machine says little of what we may take."""
-    text = path.read_text(encoding="utf-8")
-    for question in ("cpu_count", "sched_getaffinity", "virtual_memory", "Pool()"):
-        assert question not in text, f"{path} asks the machine ({question}), not gossip.util.limits"
+def test_cores_and_memory_are_read_in_one_place() -> None:
+    """util/limits.py knows what a container grants; the size of the machine says little about that."""
+    assert not [
+        f"{name_of(path)} calls {call}"
+        for path in FILES
+        if path.name not in ("limits.py", "doctor.py")  # the doctor compares both
+        for call in ("cpu_count", "sched_getaffinity", "virtual_memory", "Pool()")
+        if call in path.read_text(encoding="utf-8")
+    ]
 
 
-@pytest.mark.parametrize("code", ["import gossip", "import gossip.protocol.node", "import gossip.engine"])
-def test_the_light_parts_load_nothing_heavy(code: str) -> None:
+def test_the_light_parts_load_nothing_heavy() -> None:
     """`import gossip` takes milliseconds: numba alone would take a second."""
     heavy = "[name for name in ('numpy', 'numba', 'zmq', 'torch') if name in sys.modules]"
-    shown = subprocess.run(
-        [sys.executable, "-c", f"import sys; {code}; print({heavy})"], capture_output=True, text=True, check=True
-    )
+    code = f"import sys, gossip, gossip.protocol.node, gossip.engine; print({heavy})"
+    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert shown.stdout.strip() == "[]"

@@ -295,7 +295,7 @@ def test_an_interrupted_trainer_leaves_and_can_go_on(tmp_path: Path, monkeypatch
     deadline = time.monotonic() + 20
     while callback.swarm is not None:
         assert time.monotonic() < deadline, "it has left the swarm"
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
     trainer.train()
     assert callback.swarm is None and trainer.state.global_step >= 10
 
@@ -359,7 +359,7 @@ def test_lightning_with_another_member(tmp_path: Path, interval: str) -> None:
                 other(X, Y)["loss"].backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                threading.Event().wait(0.003)
+                time.sleep(0.003)
 
     thread = threading.Thread(target=train)
     thread.start()

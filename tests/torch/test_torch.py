@@ -395,7 +395,7 @@ def test_two_ranks_are_one_member(tmp_path: Path) -> None:
             ((model(x) - x.sum(1, keepdim=True)) ** 2).mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-            threading.Event().wait(0.002 if swarm.members == 2 else 0.02)
+            time.sleep(0.002 if swarm.members == 2 else 0.02)
     lines = sorted(rank.communicate(timeout=60)[0].strip() for rank in ranks)
     assert [line[0] for line in lines] == ["0", "1"]
     assert (tmp_path / "b.pt.member").exists(), "the second rank knows no keys, and leaves the first one's file alone"
@@ -539,7 +539,7 @@ def test_a_ticket_outlives_whom_it_names(tmp_path: Path) -> None:
     while len(parse_ticket(first.ticket).seeds) < 2 or second.members < 2:
         assert time.monotonic() < deadline
         optimizers[1].step()
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
     late = first.ticket
     first.__exit__(None, None, None)
     (tmp_path / "elsewhere").mkdir()

@@ -10,7 +10,6 @@ import functools
 import math
 import shlex
 import subprocess
-import threading
 import time
 
 from gossip.apps.queue.store import Job
@@ -111,7 +110,7 @@ class Slurm(Here):
         _cancel(job)
         deadline = time.monotonic() + SLURM_ENDS_WITHIN_S
         while has_been_asked and _is_in_slurm(job) and time.monotonic() < deadline:
-            threading.Event().wait(LOOK_EVERY_S)
+            time.sleep(LOOK_EVERY_S)
 
     def has_ended(self, job: Job, seconds: float) -> bool:
         return not _is_in_slurm(job) or seconds > SLURM_ENDS_WITHIN_S

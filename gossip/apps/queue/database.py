@@ -11,7 +11,6 @@ import fcntl
 import os
 import sqlite3
 import tempfile
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -91,7 +90,7 @@ class Database:
             except BlockingIOError as error:
                 if time.monotonic() > deadline:
                     raise sqlite3.OperationalError("database is locked") from error
-                threading.Event().wait(TRY_EVERY_S)
+                time.sleep(TRY_EVERY_S)
 
 
 def _has_locks(folder: Path) -> bool:

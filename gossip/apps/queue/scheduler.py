@@ -12,7 +12,6 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -97,7 +96,7 @@ class Scheduler:
             with contextlib.suppress(sqlite3.OperationalError, OSError):
                 if not self.look() and not stays:
                     return
-            threading.Event().wait(LOOK_EVERY_S)
+            time.sleep(LOOK_EVERY_S)
 
     def look(self) -> bool:
         """Do what is due. Returns whether anything waits or runs.

@@ -15,7 +15,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -72,7 +71,7 @@ def main() -> None:
                 store.end(job.id, state, status, why)
                 return
             except sqlite3.OperationalError:
-                threading.Event().wait(LOOK_EVERY_S)  # a full disk: told once there is room
+                time.sleep(LOOK_EVERY_S)  # a full disk: told once there is room
 
 
 def new_folder(job: Job) -> Path:
@@ -146,7 +145,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
         ends_at = time.monotonic() + LEFT_S
     # A shell ends at once, while the program that it has started still saves something.
     while time.monotonic() < ends_at and _is_group_alive(process.pid):
-        threading.Event().wait(END_LOOK_EVERY_S)
+        time.sleep(END_LOOK_EVERY_S)
     guard.end_rest(process)
     return why
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -219,7 +218,7 @@ class Fleet:
                     f"cannot confirm that all rented machines are deleted; still there: {left} ({why}); run "
                     "down again, or check your cloud's console"
                 )
-            threading.Event().wait(LOOK_EVERY_S)
+            time.sleep(LOOK_EVERY_S)
 
     def _delete(self, machines: Iterable[RentedMachine]) -> dict[Place, HostError]:
         errors = {}

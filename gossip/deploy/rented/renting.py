@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -229,7 +228,7 @@ def _wait(fleet: Fleet, hosts: list[Host], board: HostTable, console: Console, f
                 board.failed(fleet.deployment.host(label).target, str(failures[label]))
             return
         if waiting:
-            threading.Event().wait(LOOK_EVERY_S)
+            time.sleep(LOOK_EVERY_S)
 
 
 def _ask(fleet: Fleet, labels: list[str], console: Console) -> Outcome:

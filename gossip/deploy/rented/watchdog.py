@@ -19,7 +19,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 import time
 import urllib.request
 from collections.abc import Callable
@@ -48,7 +47,7 @@ def say_goodbye(folder: str) -> None:
             os.kill(pid, signal.SIGTERM)
     until = time.monotonic() + GOODBYE_S
     while nodes(folder) and time.monotonic() < until:
-        threading.Event().wait(0.2)
+        time.sleep(0.2)
 
 
 def is_taken_away(notice: dict) -> bool:
@@ -80,13 +79,13 @@ def watch(settings: dict, power_off: Callable[[], object]) -> None:
         if settings["powers_off"] and (is_over or is_idle):
             power_off()
             return
-        threading.Event().wait(LOOK_EVERY_S)
+        time.sleep(LOOK_EVERY_S)
 
 
 def power_off() -> None:
     """Ask systemd until it accepts: it refuses while it is busy, or while a program holds the machine up."""
     while subprocess.run(["systemctl", "poweroff"], check=False).returncode:
-        threading.Event().wait(LOOK_EVERY_S)
+        time.sleep(LOOK_EVERY_S)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ import contextlib
 import os
 import re
 import shutil
-import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -249,7 +248,7 @@ class StateFolder:
             while (lock := _lock(self.path)) is None:
                 if time.monotonic() >= until:
                     raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
-                threading.Event().wait(0.1)
+                time.sleep(0.1)
         except OSError as error:
             raise SpecError(
                 f"{self.path}: cannot be written ({error.strerror}); set GOSSIP_DEPLOY_STATE to another folder"
