@@ -1,0 +1,44 @@
+"""Analysis scripts vary thresholds by name. A typing error must not pass for a setting that changes nothing."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import pytest
+
+from gossip.errors import SpecError
+from gossip.util.overrides import parse_overrides, with_overrides
+
+
+@dataclass(frozen=True)
+class Inner:
+    count: int = 1
+    band: tuple[float, float] = (0.0, 1.0)
+
+
+@dataclass(frozen=True)
+class Outer:
+    inner: Inner = Inner()
+    is_on: bool = True
+
+
+def test_nested_fields_are_changed_in_a_copy() -> None:
+    overrides = parse_overrides(["inner.count=inf", "inner.band = (2, 3)", "is_on=False"])
+    assert with_overrides(Outer(), overrides) == Outer(Inner(math.inf, (2, 3)), False)
+
+
+@pytest.mark.parametrize(
+    ("assignment", "said"),
+    [
+        ("inner.cuont=2", "Inner has count, band"),
+        ("inner.band=2", r"such as band = \(0.0, 1.0\)"),
+        ("is_on=0", "such as is_on = True"),
+        ("is_on.more=True", "such as is_on = True"),
+        ("inner.count", "NAME=VALUE"),
+        ("inner.count=many", "NAME=VALUE"),
+    ],
+)
+def test_a_wrong_name_or_value_is_refused(assignment: str, said: str) -> None:
+    with pytest.raises(SpecError, match=said):
+        with_overrides(Outer(), parse_overrides([assignment]))
