@@ -1,4 +1,4 @@
-# make demo | install | test | check | swarm | recording | notebooks | clean
+# make demo | install | install-tests | test | check | soak | swarm | recording | notebooks | clean
 #
 # Everything is installed into .venv in this folder; data sets are kept in ~/.cache/gossip. The second time
 # nothing is installed: a stamp says that the virtual environment is as new as the files it came from.
@@ -18,38 +18,38 @@ PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-comp
 # pip uses one core. On another one the kernels, which need only Numba, are compiled until it is done; gossip demo goes on.
 KERNELS = from gossip.kernels import compiling, step; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
-# One test more at a time than there are cores, since those with real processes wait for half of their time. Tests that
-# share something dear, such as an image, go to the same worker.
-BESIDE := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --dist loadgroup
-SLOW := -rs --durations=12 --durations-min=30
+# One worker more than there are cores, since tests with real processes wait for half of their time. Tests that share an
+# expensive fixture (xdist_group) go to the same worker. They start in the order that tests/conftest.py gives them.
+SLOW := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --dist loadgroup --no-loadscope-reorder \
+	-rs --durations=12 --durations-min=30
 
-# Looked at only when .venv has to be made: empty if a tool is missing or Python is too old.
+# Evaluated only when .venv has to be made: empty if a tool is missing or Python is too old.
 READY = $(shell command -v git >/dev/null && \
 	$(PYTHON) -c 'import sys, venv, ensurepip; print("yes" if sys.version_info >= (3, 11) else "")' 2>/dev/null)
 NEEDED = this needs Python 3.11 or newer with venv, and git; on Debian or Ubuntu: \
 	sudo apt-get install git make python3 python3-venv
 
-.PHONY: demo install test check swarm recording notebooks clean
+.PHONY: demo install install-tests test check soak swarm recording notebooks clean
 
 demo: $(RUNTIME)
 	@$(BIN)/gossip demo
 
 install: $(RUNTIME)
 
-# Kernels are compiled here once; each worker of pytest would compile them for itself.
+install-tests: $(ANALYSIS) $(TORCH)
+
+# Kernels that have changed are compiled here once; each worker of pytest would compile them for itself.
 test: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	@$(BIN)/gossip warmup >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
 	$(PYTEST) -n auto --dist worksteal
 
-# Those that measure time come afterwards, alone; also where others have failed, so that one call tells of all that is
-# wrong.
-check: $(ANALYSIS) $(TORCH)
-	@failed=0; \
-	$(PYTEST) $(SLOW) $(BESIDE) -m "(slow or root) and not alone" || failed=1; \
-	$(PYTEST) $(SLOW) -m "(slow or root) and alone" || failed=1; \
-	exit $$failed
+check: install-tests
+	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"
+
+soak: install-tests
+	$(PYTEST) $(SLOW) -m soak
 
 # Simulated swarms with drawn faults, as many as wanted: make swarm SEEDS=10000
 SEEDS ?= 1000
@@ -77,9 +77,11 @@ $(RUNTIME): $(SOURCES) | $(BIN)/pip
 		$(PIP) --editable .; failed=$$?; kill $$compiling 2>/dev/null; exit $$failed
 	@touch $@
 
+# The kernels are compiled while pip installs the tools. If that fails, the tests of the kernels say why.
 $(DEV): $(SOURCES) | $(BIN)/pip
 	@echo "installing with the tools for tests into .venv (about 450 MB, once) ..."
-	@$(PIP) --editable '.[dev,board]'
+	@$(PIP) --requirement requirements.txt
+	@$(BIN)/python -m gossip warmup >/dev/null 2>&1 & $(PIP) --editable '.[dev,board]'; failed=$$?; wait; exit $$failed
 	@touch $@ $(RUNTIME)
 
 # PyTorch's build for CPUs, with the trainers that gossip has hooks for: 1 GB, where the usual build takes 5. PyPI has

@@ -1,24 +1,47 @@
-"""Options every test may read."""
+"""What holds for all tests: their options, their order, and the settings of property tests."""
 
 from __future__ import annotations
 
-import os
-import time
+import gc
 
 import hypothesis
 import pytest
 
-# How long an example takes says how busy the machine is, not whether the code is right; a test that hangs is ended
-# by pytest's own limit.
-hypothesis.settings.register_profile("gossip", deadline=None)
-hypothesis.settings.load_profile("gossip")
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skips, and says so, what is left when the time is up that $GOSSIP_TESTS_UNTIL names, in unix seconds."""
-    if time.time() > float(os.environ.get("GOSSIP_TESTS_UNTIL") or "inf"):
-        pytest.skip("the time for all tests is up; run it by itself")
+# Tests start in this order, and all others after them. With short tests at the end, no worker is left running alone.
+LONGEST_FIRST = ("tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/system/", "tests/torch/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--swarm-seed", type=int, default=None, help="replay the drawn swarm scenarios with this one seed")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Property tests draw the same examples in every run, or others with `--hypothesis-seed N`.
+
+    A failure prints its example, and a `@reproduce_failure` line that replays it. No limit depends on how busy the
+    machine is; a test that hangs is ended by pytest's own timeout.
+    """
+    hypothesis.settings.register_profile(
+        "gossip",
+        derandomize=config.getoption("--hypothesis-seed") is None,
+        database=None,
+        print_blob=True,
+        deadline=None,
+        suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    )
+    hypothesis.settings.load_profile("gossip")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Sorts by LONGEST_FIRST. The tests of one file stay together, and in their order."""
+
+    def rank(item: pytest.Item) -> int:
+        return next((n for n, start in enumerate(LONGEST_FIRST) if item.nodeid.startswith(start)), len(LONGEST_FIRST))
+
+    items.sort(key=rank)
+
+
+def pytest_collection_finish() -> None:
+    """Collected tests and imported libraries live to the end: the garbage collector need not walk them again."""
+    gc.collect()
+    gc.freeze()
