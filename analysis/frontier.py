@@ -92,9 +92,7 @@ def in_words(row: Row) -> str:
     if row["method"] == "gossip":
         pinned = row["every_steps"] != "auto"
         how = (
-            f"{100 * row['blocks']:g} % of the model every {row['every_steps']} steps"
-            if pinned
-            else "as a node decides by itself"
+            f"{100 * row['blocks']:g} % of the model every {row['every_steps']} steps" if pinned else "default settings"
         )
         return f"**gossip, {how}**"
     family, _, rest = str(row["method"]).partition("-H")
@@ -112,7 +110,7 @@ def in_words(row: Row) -> str:
 def markdown(world: str, rows: Sequence[Row]) -> str:
     """A table for a document; the most accurate method comes first."""
     most = max(row["bytes_per_node"] for row in rows)
-    found = [f"| {world} | accuracy | worst node | MB per node | times |", "|---|---|---|---|---|"]
+    found = [f"| {world} | accuracy | worst node | MB per node | times fewer bytes |", "|---|---|---|---|---|"]
     for row in sorted(rows, key=lambda row: -row["accuracy_mean"]):
         megabytes, strong = row["bytes_per_node"] / 1e6, "**" if row["method"] == "gossip" else ""
         times = f"{most / megabytes / 1e6:,.0f}" if megabytes else ""

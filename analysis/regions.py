@@ -10,12 +10,12 @@ model to a partner, by one of these rules:
 
 "near" is told every node's region. A node that has to find out by itself who is near cannot do better.
 
-    iid              every node holds samples of all classes
-    unlike regions   every region holds other classes, and all its nodes the same samples
+    iid       every node holds samples of all classes
+    non-iid   each region holds different classes, and all its nodes the same samples; also called "unlike regions"
 
 The rules take turns, seed by seed. Accuracy is the mean over the nodes' own models on all held-out samples.
 
-    python analysis/regions.py [--regions 2 4] [--splits iid "unlike regions"] [--rules any near half]
+    python analysis/regions.py [--regions 2 4] [--splits iid non-iid] [--rules any near half]
         [--how-often .25] [--seeds 1 2 3] [--nodes 16] [--steps 300] [--data-dir FOLDER]
 """
 
@@ -96,10 +96,8 @@ def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> Iterator[
 
 
 def experiment_of(name: str, split: str, regions: int, nodes: int, steps: int, seed: int) -> gossip.Experiment:
-    partition, shards = {
-        "iid": ("iid", nodes),
-        "unlike regions": (f"classes({math.ceil(10 / regions)})", regions),  # node n holds shard n modulo `shards`
-    }[split]
+    by_region = f"classes({math.ceil(10 / regions)})", regions  # node n holds shard n modulo `shards`
+    partition, shards = ("iid", nodes) if split == "iid" else by_region
     experiment = gossip.experiment(
         {
             "name": "regions",
@@ -134,7 +132,7 @@ def play(name: str, split: str, regions: int, seed: int, options: argparse.Names
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--regions", type=int, nargs="+", default=[2, 4])
-    parser.add_argument("--splits", nargs="+", choices=SPLITS, default=SPLITS)
+    parser.add_argument("--splits", nargs="+", choices=(*SPLITS, "non-iid"), default=SPLITS)
     parser.add_argument("--rules", nargs="+", choices=RULES, default=RULES, help="the first is what others are held to")
     parser.add_argument("--how-often", type=float, default=0.25, help='"near" chooses other regions so often')
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])

@@ -1,6 +1,6 @@
 """How much does the suggested model learn from a few pictures, beside a plain CNN?
 
-    python analysis/bench/pictures.py FOLDER [--sets 6x20 10x100] [--seeds 3] [--only alone unlike]
+    python analysis/bench/pictures.py FOLDER [--sets 6x20 10x100] [--seeds 3] [--only alone non-iid]
         [--change train.batch=32 ...]
 
 FOLDER has a subfolder of pictures for each class. For every seed, a set such as 6x20 takes six classes at random and 20
@@ -8,8 +8,8 @@ pictures of each to train on, and holds out up to 50 others. `--change` tries an
 
     plain    a CNN as tutorials have it, on one node: three convolutions, each with a pool, two dense layers, and AdamW
     alone    what `gossip train FOLDER --nodes 1` suggests
-    dealt    the same for four nodes that have a quarter of the pictures each
-    unlike   the same for four nodes that have other classes each
+    iid      the same for four nodes that have a quarter of the pictures each; also called "dealt"
+    non-iid  the same for four nodes that each have different classes; also called "unlike"
 
 Swarms are simulated, so a busy machine makes this slower, but not worse.
 """
@@ -60,7 +60,7 @@ def draw(pictures: Path, classes: int, each: int, seed: int, drawn: Path) -> Non
 def accuracy(model: str, drawn: Path, classes: int, changes: dict[str, Any], run: Path) -> float:
     if model == "plain":
         changes = PLAIN | {"seed": changes["seed"]}
-    if model == "unlike":
+    if model in ("non-iid", "unlike"):
         changes = changes | {"data.partition": f"classes({-(-classes // NODES)})"}
     nodes = 1 if model in ("plain", "alone") else NODES
     found = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=run).accuracy
@@ -82,7 +82,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--sets", nargs="+", default=["6x20", "10x100"], metavar="CLASSESxPICTURES")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--only", nargs="+", choices=MODELS, default=MODELS)
+    parser.add_argument("--only", nargs="+", choices=(*MODELS, "iid", "non-iid"), default=MODELS)
     parser.add_argument("--change", nargs="+", type=change, default=[], metavar="KEY=VALUE")
     given = parser.parse_args()
     print("set     " + "".join(f"{model:>8}" for model in given.only))

@@ -1,14 +1,16 @@
-"""Do members with unlike data learn as much as with all-reduce? Live members of gossip.torch on this machine.
+"""Do members with non-IID data learn as much as with all-reduce? Live members of gossip.torch on this machine.
 
-    python analysis/bench/torch_unlike.py [--json] [--tasks digits text] [--splits unlike random]
+    python analysis/bench/torch_unlike.py [--json] [--tasks digits text] [--splits non-iid iid]
         [--methods all-reduce gossip] [--share 0 .01] [--seeds 1 2 3] [--steps 300] [--rates 1 2 4]
 
     digits   three members with MNIST's digits 0-3, 4-6 and 7-9 train a small convnet; the score is its accuracy in %
     text     four members with a play, Python's sources, its manual and sums train a small transformer; the score is
              its loss on held-out pieces of all four
 
-With "random" each member draws from all data. With --share, the same small part of all data is added to everybody's
-own. All train with AdamW and make --steps steps, one process a member with one thread. all-reduce averages the
+That is the split "non-iid" (also called "unlike"). With "iid" (or "random"), each member draws from all data. With
+--share, the same small part of all data is added to everybody's own.
+
+All train with AdamW and make --steps steps, one process a member with one thread. all-reduce averages the
 gradients in each step, in one process. A row has the mean and the worst score of the members' final models.
 --rates are multiples of the task's learning rate: .001 for digits, .002 for text.
 """
@@ -44,6 +46,7 @@ DIGITS = ((0, 1, 2, 3), (4, 5, 6), (7, 8, 9))
 LETTERS_MAX = 700_000  # of each kind of text
 HELD_OUT = 50  # pieces of each kind
 PATIENCE_S = 900.0
+IID, NON_IID = ("iid", "random"), ("non-iid", "unlike")  # two names for each split
 
 
 class Task(Protocol):
@@ -71,7 +74,7 @@ class Digits:
         self._own = [
             torch.cat([everything[torch.isin(self._y[everything], torch.tensor(each))], common]) for each in DIGITS
         ]
-        if split == "random":
+        if split in IID:
             self._own = [everything] * self.members
 
     def model(self) -> nn.Module:
@@ -107,7 +110,7 @@ class Texts:
         train = [each[: int(0.9 * len(each))] for each in codes]
         common = torch.cat([each[: int(share * len(each))] for each in train])
         self._own = [torch.cat([each, common]) for each in train]
-        if split == "random":
+        if split in IID:
             self._own = [torch.cat(train)] * self.members
         fixed = torch.Generator().manual_seed(7)
         self._test = torch.cat([self._pieces(each[int(0.9 * len(each)) :], HELD_OUT, fixed) for each in codes])
@@ -180,9 +183,9 @@ def all_reduce(run: Run, steps: int) -> list[float]:
 
 
 def _average(copies: Sequence[Sequence[Any]]) -> None:
-    for alike in zip(*copies, strict=True):
-        mean = torch.stack(alike).mean(0)
-        for each in alike:
+    for same in zip(*copies, strict=True):
+        mean = torch.stack(same).mean(0)
+        for each in same:
             each.copy_(mean)
 
 
@@ -227,7 +230,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
-    parser.add_argument("--splits", nargs="+", choices=["unlike", "random"], default=["unlike", "random"])
+    parser.add_argument("--splits", nargs="+", choices=[*NON_IID, *IID], default=["unlike", "random"])
     parser.add_argument("--methods", nargs="+", choices=["all-reduce", "gossip"], default=["all-reduce", "gossip"])
     parser.add_argument("--share", nargs="+", type=float, default=[0.0], help="part of all data that everybody has")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
