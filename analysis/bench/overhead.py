@@ -25,7 +25,7 @@ from typing import Any
 
 import gossip.apps.queue.scheduler
 from gossip.apps.board.run_state import OpenRuns
-from gossip.apps.queue.scheduler import LOOK_EVERY_S, Scheduler
+from gossip.apps.queue.scheduler import POLL_EVERY_S, Scheduler
 from gossip.apps.queue.store import Job, Store
 from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
@@ -90,10 +90,10 @@ def queue(jobs: int) -> dict[str, float]:
             store.add(["true"], folder="/", cores=1)
         scheduler = Scheduler(store, Capacity(cores=1, memory=1 << 30, gpus=0), start)
         for _ in range(3):  # the first one begins a job
-            scheduler.look()
-        idle = cpu_s(lambda: [scheduler.look() for _ in range(LOOKS)]) / LOOKS
+            scheduler.poll()
+        idle = cpu_s(lambda: [scheduler.poll() for _ in range(LOOKS)]) / LOOKS
         store.set_priority(jobs, 1)
-        return {"idle_core_share": idle / LOOK_EVERY_S, "changed_cpu_s": cpu_s(scheduler.look)}
+        return {"idle_core_share": idle / POLL_EVERY_S, "changed_cpu_s": cpu_s(scheduler.poll)}
 
 
 def nodes(count: int) -> dict[str, float]:

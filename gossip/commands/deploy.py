@@ -190,12 +190,12 @@ def status(name: str, as_json: bool, watch: bool) -> None:
     from gossip.observe import strict_json
 
     operations = _open(_state(name))
-    console, outcome = operations.console, operations.look()
+    console, outcome = operations.console, operations.status()
     if watch and console.is_terminal:
         with Live(status_table(operations, outcome, console), console=console, auto_refresh=False) as live:
             while True:
                 time.sleep(WATCH_EVERY_S)
-                outcome = operations.look()
+                outcome = operations.status()
                 live.update(status_table(operations, outcome, console), refresh=True)
     console.print(status_table(operations, outcome, console))
     if as_json:

@@ -28,7 +28,7 @@ def print_orders(state: StateFolder, deployment: Deployment) -> None:
     from gossip.deploy.rented.renting import missing, orders
 
     fleet = Fleet(state, deployment)
-    absent = fleet.look(mends=False)
+    absent = fleet.refresh(sets_shutdown=False)
     wanted = missing(fleet, absent)
     for line in orders(fleet, wanted, time.time()):
         click.echo(shlex.join(line))
@@ -55,7 +55,7 @@ def rent_missing(
     if not fleet.hosts():
         return {}
     closed = fleet.closed_to_us()
-    absent = fleet.look() | closed
+    absent = fleet.refresh() | closed
     wanted = [host for host in missing(fleet, absent) if host.label in (only or absent)]
     if wanted and any(RunFolder(file.parent).is_finished for file in state.kept.glob("*/nodes/*/run/run.json")):
         raise GossipError("the run is over, so no machine is rented for it; collect fetches the models")
@@ -68,7 +68,7 @@ def rent_missing(
         if not is_agreed and not click.confirm("Rent them?", default=False):
             raise GossipError("nothing was rented")
         failures = rent(fleet, wanted, console)
-        absent = fleet.look() | closed | failures
+        absent = fleet.refresh() | closed | failures
         state.save(deployment)
     return absent
 
@@ -78,7 +78,7 @@ def look_for_rented(state: StateFolder, deployment: Deployment) -> dict[str, Hos
     from gossip.deploy.rented.fleet import Fleet
 
     fleet = Fleet(state, deployment)
-    return fleet.look() if fleet.hosts() else {}
+    return fleet.refresh() if fleet.hosts() else {}
 
 
 def give_back(state: StateFolder, deployment: Deployment, console: Console) -> None:

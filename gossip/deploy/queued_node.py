@@ -30,17 +30,17 @@ from gossip.identity.key_files import create_secret
 from gossip.live.node import NodeOptions, run_node
 from gossip.net.security import KEY_FILE_HEAD
 from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, jobs_of
+from gossip.process.errors import MachineError
 from gossip.process.processes import record_of
-from gossip.process.refusal import Refusal
 from gossip.spec import Experiment
 
 # Jobs that begin in the same second are listed by the end of the next one: then all agree which is first.
 LISTED_WITHIN_S = 2.0
-KNOCK_S = 30.0  # at members that do not answer yet, before we look again who they are
+JOIN_WITHIN_S = 30.0  # for members that do not answer yet; then the queue is asked again who they are
 GIVE_UP_S = 900.0  # a swarm that cannot be reached for so long costs too many hours of the cluster
-# Refusals that no later try changes.
+# Join errors that no later try changes.
 FINAL = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "TICKET_EXPIRED")
-LOOK_EVERY_S = 5.0  # at the queue, while there is nobody to knock at
+POLL_EVERY_S = 5.0  # for the queue, while there is no member to join
 NUMBER = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")  # set by Slurm, PBS Pro, Torque, us
 
 
@@ -50,7 +50,7 @@ def main() -> None:
     number = int(next((os.environ[name] for name in NUMBER if os.environ.get(name)), "0"))
     try:
         outcome = QueuedNode(swarm, number).run()
-    except (GossipError, Refusal) as error:
+    except (GossipError, MachineError) as error:
         print(f"gossip: {error}", flush=True)
         sys.exit(1)
     print(f"n{number}: {outcome}", flush=True)
@@ -88,12 +88,12 @@ class QueuedNode:
 
     def _run_node(self, experiment: Experiment) -> str:
         """Begin the swarm, join it, or go on in it; again and again, until a member answers."""
-        is_new, has_knocked = True, False  # is_new: all who may have begun a swarm run since before us
+        is_new, has_tried_joining = True, False  # is_new: all who may have begun a swarm run since before us
         while True:
             jobs = self._jobs()
             ticket, has_state = way_in(self.swarm, self.number, jobs), self.folder.has_state()
             may_begin = not has_state and not self.swarm.ticket and is_first(self.swarm, self.number, jobs)
-            begins = may_begin and (not ticket or has_knocked or (is_new and not has_begun(self.swarm)))
+            begins = may_begin and (not ticket or has_tried_joining or (is_new and not has_begun(self.swarm)))
             if begins and time.monotonic() < self._began + LISTED_WITHIN_S:
                 self._wait(LISTED_WITHIN_S)
             elif begins:
@@ -101,7 +101,7 @@ class QueuedNode:
                 return self._live(experiment, "")
             elif not (ticket or has_state):
                 print("waits for another job to begin the swarm", flush=True)
-                self._wait(LOOK_EVERY_S)
+                self._wait(POLL_EVERY_S)
                 is_new = False
             else:
                 try:
@@ -111,7 +111,7 @@ class QueuedNode:
                     if is_over or not str(error).startswith("could not join"):
                         raise
                     print(f"{error}; looking for other members again", flush=True)
-                    is_new, has_knocked = False, True
+                    is_new, has_tried_joining = False, True
 
     def _live(self, experiment: Experiment, ticket: str) -> str:
         """Run the node to its end, and return its outcome. Raises GossipError."""
@@ -126,14 +126,14 @@ class QueuedNode:
             name=self.folder.name,
             on_home=console.move_in,
             swarm_key=self.swarm.swarm_key,
-            join_within_s=KNOCK_S,
+            join_within_s=JOIN_WITHIN_S,
             detour=self.detour,
         )
         with console:
             return run_node(experiment, options, console)["outcome"]
 
     def _free_port(self) -> int:
-        """Our port, where others look first; 0, which is any, where another swarm on this machine has it."""
+        """Our port, which others try first; 0, which is any, where another swarm on this machine has it."""
         with socket.socket() as tried:
             tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
             try:
@@ -150,8 +150,8 @@ class QueuedNode:
         """The swarm's jobs; {} where this machine may not ask the queue."""
         try:
             return jobs_of(self.swarm.queue.system, self.swarm.name)
-        except Refusal as refusal:
-            print(f"the queue does not say which other jobs run: {refusal}", flush=True)
+        except MachineError as error:
+            print(f"the queue does not say which other jobs run: {error}", flush=True)
             return {}
 
     def _forget_the_lost_swarm(self) -> None:
@@ -232,10 +232,10 @@ class QueuedNode:
         return "PreemptTime=" in told and "PreemptTime=None" not in told
 
     def _queue_again(self) -> None:
-        """Put this job back into the queue, or submit one like it. Raises Refusal where neither is allowed."""
+        """Put this job back into the queue, or submit one like it. Raises MachineError where neither is allowed."""
         system = SYSTEMS[self.swarm.queue.system]
         if system.requeue:
-            with contextlib.suppress(Refusal):
+            with contextlib.suppress(MachineError):
                 ask(self.swarm.queue.system, [*system.requeue, _own_id()])
                 return
         script = job_script(self.swarm.told(), [self.number], os.path.relpath(self.folder.path / "job.log"))

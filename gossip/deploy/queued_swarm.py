@@ -93,19 +93,19 @@ def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket
     given = parse_ticket(swarm.ticket) if swarm.ticket else None
     if given and not files:
         return given  # nobody here knows the swarm's key yet
-    doors: dict[bytes, str] = {}
+    addresses: dict[bytes, str] = {}
     others = [job for number, job in jobs.items() if number != own and number in swarm.nodes and job.host]
     for job in sorted(others, key=lambda job: job.began)[:SEEDS_MAX]:
         told = files[job.number].address.split(",") if job.number in files else []
         by_queue = f"{address_of(swarm.queue.system, job.host)}:{swarm.nodes[job.number].port}"
-        doors[swarm.keys(job.number).public] = joined(dict.fromkeys([by_queue, *filter(None, told)]))
+        addresses[swarm.keys(job.number).public] = joined(dict.fromkeys([by_queue, *filter(None, told)]))
     for address, key in given.seeds if given else ():
-        doors.setdefault(key, address)
+        addresses.setdefault(key, address)
     for file in files.values():
         for door in file.doors():
-            doors.setdefault(door.key_bytes, door.address)
-    doors.pop(swarm.keys(own).public, None)
-    seeds = [(address, key) for key, address in doors.items() if address][:SEEDS_MAX]
+            addresses.setdefault(door.key_bytes, door.address)
+    addresses.pop(swarm.keys(own).public, None)
+    seeds = [(address, key) for key, address in addresses.items() if address][:SEEDS_MAX]
     if not seeds:
         return None
     if not files:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 ANSWER_WITHIN_S = 50.0  # for a busy controller; the machine that deploys gives up after a minute of silence
 IDS_MAX = 100  # jobs named on one command line
@@ -79,7 +79,7 @@ def tell(system: str, words: Sequence[str], jobs: Sequence[BatchJob]) -> None:
 
 
 def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None = None, is_strict: bool = True) -> str:
-    """What a command of the batch system prints. Raises Refusal where it fails, or is not there.
+    """What a command of the batch system prints. Raises MachineError where it fails, or is not there.
 
     given: its standard input. folder: to run it in. is_strict: False takes what it prints, even if it fails.
     """
@@ -96,21 +96,21 @@ def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None 
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        raise Refusal(
+        raise MachineError(
             "queue is down", f"{words[0]} there gave no answer in {ANSWER_WITHIN_S:.0f} s; try again"
         ) from error
     if result.returncode and is_strict:
-        raise refusal(system, words[0], result.stderr or result.stdout)
+        raise batch_error(system, words[0], result.stderr or result.stdout)
     return result.stdout
 
 
-def refusal(system: str, command: str, text: str) -> Refusal:
+def batch_error(system: str, command: str, text: str) -> MachineError:
     """The error of a command that failed: what it said, and what to do. text: its error output."""
     lines = [line.strip() for line in text.splitlines() if line.strip()] or ["it gave no reason"]
     for pattern, code, advice in SYSTEMS[system].errors:
         if said := next((line for line in lines if re.search(pattern, line, re.I)), ""):
-            return Refusal(code, f"{_plain(said)}; {advice}")
-    return Refusal("queue", f"{command} there failed: {_plain(lines[-1])}")
+            return MachineError(code, f"{_plain(said)}; {advice}")
+    return MachineError("queue", f"{command} there failed: {_plain(lines[-1])}")
 
 
 def _plain(line: str) -> str:
@@ -121,7 +121,7 @@ def _plain(line: str) -> str:
 def command_of(system: str, name: str) -> list[str]:
     """The words that call a command. Where only logins know its folder, the user's login shell calls it.
 
-    Raises Refusal where it is not there.
+    Raises MachineError where it is not there.
     """
     if shutil.which(name):
         return [name]
@@ -134,7 +134,9 @@ def command_of(system: str, name: str) -> list[str]:
         if seen.returncode == 0:
             return [*call, name]
     title = SYSTEMS[system].title
-    raise Refusal("no queue", f"no {name} there; name the login node of a cluster with {title}, or load it in .profile")
+    raise MachineError(
+        "no queue", f"no {name} there; name the login node of a cluster with {title}, or load it in .profile"
+    )
 
 
 # -- The job around us ------------------------------------------------------------------------------------
@@ -158,7 +160,7 @@ def _is_ours(name: str, job: str) -> bool:
     system = SYSTEMS[name]
     if os.environ.get(system.own_id) != job:
         return False
-    with contextlib.suppress(Refusal):
+    with contextlib.suppress(MachineError):
         return system.is_running.search(ask(name, [*system.state, job], is_strict=False)) is not None
     return False
 

@@ -1,8 +1,8 @@
 """Runs a user's command so that it never outlives the process that started it, however that process ends.
 
-The command is started by a guardian process, which runs this file: `python child_guard.py WORD ...`. The guardian's
+The command is started by a guard process, which runs this file: `python child_guard.py WORD ...`. The guard's
 standard input is a pipe to which nothing is ever written. When the starting process closes its end of the pipe, or
-ends in any way, the kernel closes the pipe. The guardian then kills its process group: itself, the command, and the
+ends in any way, the kernel closes the pipe. The guard then kills its process group: itself, the command, and the
 command's own child processes.
 
 So no process id has to be recorded, and there is no moment at which the command runs unguarded. A process that leaves
@@ -31,7 +31,7 @@ class ChildGuard:
     """The starting process's end of the pipe. The command may run while it is open."""
 
     def __init__(self) -> None:
-        reader, writer = os.pipe()  # child processes inherit neither end; the guardian is given the reading one
+        reader, writer = os.pipe()  # child processes inherit neither end; the guard is given the reading one
         self._reader: BinaryIO = os.fdopen(reader, "rb")
         self._writer: BinaryIO = os.fdopen(writer, "wb")
 
@@ -41,7 +41,7 @@ class ChildGuard:
         keeps_output: both can be read from `stdout`, in the order in which they were written. options: cwd and env, as
         Popen has them.
 
-        The returned process is the guardian. Its exit status is the command's, 127 where the command cannot be run,
+        The returned process is the guard. Its exit status is the command's, 127 where the command cannot be run,
         128 + N where signal N ended it. It ends once the command has ended and no process holds the command's standard
         error any more. After `close` it ends at once.
         """
@@ -79,7 +79,7 @@ class ChildGuard:
         self._reader.close()
 
 
-# -- The guardian ------------------------------------------------------------------------------------
+# -- The guard ------------------------------------------------------------------------------------
 
 
 def _signals_as_bytes() -> int:
@@ -96,7 +96,7 @@ def _signals_as_bytes() -> int:
 
 
 def _end_group_in_time(signals: int, is_through: bool) -> None:
-    """When the pipe closes, or at a signal: the command must not outlive its guardian either."""
+    """When the pipe closes, or at a signal: the command must not outlive its guard either."""
     while 0 not in select.select([0, signals], [], [])[0]:
         # With `is_through` the whole group has got SIGTERM: the command may end in its own way.
         if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 ASK_WITHIN_S = 30.0
 SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
@@ -35,7 +35,7 @@ def are_ended_at_logout(settings: str, user: str) -> bool:
 def words_to_outlive_the_login() -> list:
     """What to put before a command so that it goes on after the logout: nothing, on most hosts.
 
-    Raises Refusal where it cannot.
+    Raises MachineError where it cannot.
     """
     try:
         groups, user = Path("/proc/self/cgroup").read_text(), pwd.getpwuid(os.getuid()).pw_name
@@ -50,12 +50,12 @@ def words_to_outlive_the_login() -> list:
             _do("loginctl", "enable-linger", user)
     except OSError as error:
         advice = f"an administrator can change that: sudo loginctl enable-linger {user}"
-        raise Refusal("logout", f"{ends}, and {user} may not change that ({error}); {advice}") from error
+        raise MachineError("logout", f"{ends}, and {user} may not change that ({error}); {advice}") from error
     try:
         _do(*OUTLIVING, "true")
     except OSError as error:
         advice = f"an administrator can change that: KillExcludeUsers=root {user} in logind.conf"
-        raise Refusal("logout", f"{ends}, and has no systemd-run --user ({error}); {advice}") from error
+        raise MachineError("logout", f"{ends}, and has no systemd-run --user ({error}); {advice}") from error
     return list(OUTLIVING)
 
 
@@ -63,8 +63,8 @@ def outliving(what: str) -> list:
     """The same for what is started all the same: where nothing helps, this says that it will end."""
     try:
         return words_to_outlive_the_login()
-    except Refusal as refusal:
-        print(f"gossip: {what} will not go on when you log out of this machine: {refusal}", file=sys.stderr)
+    except MachineError as error:
+        print(f"gossip: {what} will not go on when you log out of this machine: {error}", file=sys.stderr)
         return []
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-LOOK_EVERY_S = 0.1  # how often `wait_until` checks its condition
+POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
 LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
 THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -114,9 +114,9 @@ def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator
 
 
 def wait_until(
-    holds: Callable[[], bool], within_s: float = math.inf, on_look: Callable[[], None] = lambda: None
+    holds: Callable[[], bool], within_s: float = math.inf, on_poll: Callable[[], None] = lambda: None
 ) -> bool:
-    """Wait until `holds` returns true. False where it does not within the time. on_look: called after each look.
+    """Wait until `holds` returns true. False where it does not within the time. on_poll: called after each poll.
 
     It polls, because what it waits for happens in other processes.
     """
@@ -124,8 +124,8 @@ def wait_until(
     while not holds():
         if time.monotonic() > deadline:
             return False
-        time.sleep(LOOK_EVERY_S)
-        on_look()
+        time.sleep(POLL_EVERY_S)
+        on_poll()
     return True
 
 
@@ -135,11 +135,11 @@ def end_processes(
     *,
     kills: bool = True,
     on_signal: Callable[[], None] = lambda: None,
-    on_look: Callable[[], None] = lambda: None,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> list[int]:
     """Send SIGTERM, and after patience_s SIGKILL to those that still run. Returns these.
 
-    kills: False leaves them running. on_signal: called once SIGTERM was sent. on_look: called again and again while
+    kills: False leaves them running. on_signal: called once SIGTERM was sent. on_poll: called again and again while
     this waits. Raises PermissionError for another user's process.
     """
     marks = {pid: mark_of(pid) for pid in pids}
@@ -149,11 +149,11 @@ def end_processes(
 
     _send(running(), signal.SIGTERM)
     on_signal()
-    wait_until(lambda: not running(), patience_s, on_look)
+    wait_until(lambda: not running(), patience_s, on_poll)
     left = running()
     if kills:
         _send(left, signal.SIGKILL)
-        wait_until(lambda: not running(), math.inf, on_look)
+        wait_until(lambda: not running(), math.inf, on_poll)
     return left
 
 

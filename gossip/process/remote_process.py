@@ -7,7 +7,7 @@ ends, so does what it has left running.
 
 An ssh also tells the command nothing when it is ended, and nobody there learns that a connection is dead. So it is
 called by this file: python remote_process.py WORD ... That says every few seconds that it is alive, and `end` when it
-gets SIGTERM. After that word, or a silence, the shell ends the command, and ssh returns once that is done.
+gets SIGTERM. After that message, or without heartbeats, the shell ends the command, and ssh returns once that is done.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from collections.abc import Sequence
 from typing import IO
 
 GRACE_S = 15  # in which a command that is asked to end may save something
-SILENCE_S = 30  # without a word from the other end of a connection, after which that is taken for dead
-ALIVE = "alive"  # the word
+SILENCE_S = 30  # without a heartbeat, after which a connection is taken for dead
+ALIVE = "alive"  # the heartbeat
 ALIVE_EVERY_S = 5.0
 # After which nothing runs there, whatever has become of the connection: the silence that the shell waits for, and the
 # time that the command has to save something.

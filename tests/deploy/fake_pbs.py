@@ -34,7 +34,7 @@ OPTIONS = {
 FOLDER = Path(__file__).parent
 MOM = "pbs_mom"  # has a process for each job
 KILL_DELAY_S = 2.0  # 10 by default
-LOOK_EVERY_S = 0.02
+POLL_EVERY_S = 0.02
 
 
 def install(folder: Path) -> None:
@@ -89,7 +89,7 @@ def run_job(number: str, shell: str) -> None:
             kill_at = time.monotonic() + KILL_DELAY_S
         if time.monotonic() > kill_at:
             break
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
     send(number, signal.SIGKILL)
 
 
@@ -110,7 +110,7 @@ def send(number: str, what: int) -> None:
     """A signal to all processes of a job."""
     session = file(number, "session")
     while not session.exists() or not session.read_text().endswith("\n"):
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
     for pid in members(int(session.read_text())):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, what)

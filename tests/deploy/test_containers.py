@@ -36,7 +36,7 @@ SKYPILOT = yaml.safe_load((DEPLOY / "skypilot.yaml").read_text())
 
 @pytest.mark.parametrize("manifest", [SERVICE, STATEFUL_SET], ids=lambda manifest: manifest["kind"])
 def test_kubernetes_knows_every_field(manifest: dict[str, Any]) -> None:
-    """An unknown one is dropped by the cluster without a word."""
+    """An unknown one is silently dropped by the cluster."""
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
@@ -100,7 +100,7 @@ def begins_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
     assert first["secret_file"] == other["secret_file"] is not None
 
 
-def test_compose_nodes_knock_at_the_first_service() -> None:
+def test_compose_nodes_join_at_the_first_service() -> None:
     services = COMPOSE["services"]
     first, other = (options_of(services[name]["command"].split()) for name in ("first", "node"))
     begins_and_joins(first, other)
@@ -109,7 +109,7 @@ def test_compose_nodes_knock_at_the_first_service() -> None:
     assert services["first"]["volumes"] == services["node"]["volumes"], "the secret is in the volume"
 
 
-def test_pods_knock_at_the_first_pods_name(tmp_path: Path) -> None:
+def test_pods_join_at_the_first_pods_name(tmp_path: Path) -> None:
     """Its address changes, its name does not: POD.SERVICE, where the service has no address of its own."""
     first, other = (played(POD["args"][0], tmp_path, "sh", POD=f"gossip-{number}") for number in (0, 11))
     begins_and_joins(first, other)
@@ -119,7 +119,7 @@ def test_pods_knock_at_the_first_pods_name(tmp_path: Path) -> None:
     assert other["advertise"] == f"gossip-11.{service}:7700"
 
 
-def test_rented_machines_knock_at_the_first_one(tmp_path: Path) -> None:
+def test_rented_machines_join_at_the_first_one(tmp_path: Path) -> None:
     """SkyPilot tells each machine its rank and all addresses. The secret is in a variable, and no list of processes."""
     given = {"SKYPILOT_NODE_IPS": "192.0.2.1\n192.0.2.2\n192.0.2.3", "GOSSIP_SECRET": "0123456789abcdef" * 4}
     first, other = (played(SKYPILOT["run"], tmp_path, "bash", SKYPILOT_NODE_RANK=rank, **given) for rank in "02")

@@ -26,12 +26,12 @@ def test_the_printed_formula_is_the_forecast() -> None:
     assert f"{found['parameters']:,} parameters" in text[0]
 
 
-def test_traffic_falls_where_data_are_alike() -> None:
+def test_traffic_falls_on_iid_data() -> None:
     """The estimate is that of the first part of the run, and says so."""
-    alike = plan(load(FOLDER / "two-machines.toml", {"data.partition": "iid"}), nodes=2, seconds=0.2)
-    assert alike["pace"]["slows_down"] and any("later in the run much less" in line for line in lines(alike))
-    unlike = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.2)
-    assert not unlike["pace"]["slows_down"] and not any("much less" in line for line in lines(unlike))
+    iid = plan(load(FOLDER / "two-machines.toml", {"data.partition": "iid"}), nodes=2, seconds=0.2)
+    assert iid["pace"]["slows_down"] and any("later in the run much less" in line for line in lines(iid))
+    non_iid = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.2)
+    assert not non_iid["pace"]["slows_down"] and not any("much less" in line for line in lines(non_iid))
 
 
 def test_a_cap_bounds_traffic_and_distance_thins_exchanges() -> None:
@@ -49,7 +49,7 @@ def test_one_node_alone_sends_nothing() -> None:
 
 
 def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As their trainers will; without a word about others each has a core, and what the file says holds."""
+    """As their trainers will; without --slots each has a core, and what the file says holds."""
     monkeypatch.setattr(estimate, "available_cores", lambda: 8)
     experiment = load(FOLDER / "two-machines.toml")
     assert [threads_of(experiment, slots) for slots in (0, 1, 3, 16)] == [1, 8, 2, 1]
@@ -59,9 +59,9 @@ def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPa
 
 def test_a_common_sample_is_advised_where_it_helps() -> None:
     """Not where all nodes hold all classes, nor where there is one already."""
-    unlike = {"data.partition": "classes(3)"}
-    assert any('share = "1%"' in line for line in advice(load("mnist-mlp", unlike)))
-    for changes in ({"data.partition": "iid"}, unlike | {"data.share": "5%"}):
+    non_iid = {"data.partition": "classes(3)"}
+    assert any('share = "1%"' in line for line in advice(load("mnist-mlp", non_iid)))
+    for changes in ({"data.partition": "iid"}, non_iid | {"data.share": "5%"}):
         assert not advice(load("mnist-mlp", changes))
 
 

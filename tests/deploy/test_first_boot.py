@@ -57,7 +57,7 @@ def node_in(folder: Path) -> subprocess.Popen[bytes]:
 
 
 def watched(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Thread, list[str]]:
-    monkeypatch.setattr(watchdog, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(watchdog, "POLL_EVERY_S", 0.05)
     ended: list[str] = []
     power_off: Callable[[], None] = lambda: ended.append("off")  # noqa: E731
     thread = threading.Thread(target=watchdog.watch, args=(settings, power_off), daemon=True)
@@ -101,7 +101,7 @@ def test_a_machine_that_may_not_power_off_yet_asks_again(tmp_path: Path, monkeyp
     systemctl.write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/asked\n[ $(wc -l < {tmp_path}/asked) -gt 2 ]\n')
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr(watchdog, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(watchdog, "POLL_EVERY_S", 0.01)
     watchdog.power_off()
     assert (tmp_path / "asked").read_text().split() == ["poweroff"] * 3
 

@@ -16,7 +16,7 @@ from gossip.errors import SpecError
 
 
 def test_a_usual_hostfile() -> None:
-    """Comments, users, ports both ways, several nodes on a machine, an outside address."""
+    """Comments, users, ports both ways, several nodes on a machine, a public address."""
     hosts = parse_hostfile(
         """
         # our laboratory

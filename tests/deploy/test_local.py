@@ -147,7 +147,7 @@ def test_what_is_no_event_is_passed_over(make_launcher: MakeLauncher) -> None:
 
 
 def test_nobody_outlives_the_launcher(make_launcher: MakeLauncher) -> None:
-    """The end of standard input is the word to go."""
+    """The end of standard input is the signal to leave."""
     launcher = make_launcher(script(READY, TRAINING, waits=True), script(TRAINING, waits=True))
     launcher.start()
     launcher.end_all()

@@ -17,7 +17,7 @@ from processes import wait_until
 from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
 from gossip.process import logout
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
 KILLS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 252's own default, as it prints it
@@ -61,7 +61,7 @@ def test_a_node_in_the_background_starts_all_the_same(
     """Somebody who stays logged in needs nothing more; who does not is told in time."""
 
     def refuse() -> list[str]:
-        raise Refusal("logout", "it ends all; sudo loginctl enable-linger ada")
+        raise MachineError("logout", "it ends all; sudo loginctl enable-linger ada")
 
     monkeypatch.setattr(logout, "words_to_outlive_the_login", refuse)
     assert logout.outliving("this node") == []

@@ -32,11 +32,11 @@ MBIT = 125_000.0  # bytes
 
 @dataclass(frozen=True)
 class Lab:
-    """A host in a story: steps per second, mbit/s of its line each way, and what an hour costs."""
+    """A host in a story: steps per second, mbit/s of its link each way, and what an hour costs."""
 
     name: str
     steps_per_s: float = 1_000.0
-    line: float = 100.0
+    mbit: float = 100.0
     price: float | None = None
     is_closed: bool = False  # nobody can dial it
     slots: int = 1
@@ -63,7 +63,7 @@ def swarm_of(*labs: Lab, wanted: float = 5.0) -> MeasuredSwarm:
             receiver=other.name,
             round_trip_s=None if other.is_closed else 0.02,
             error="no answer" if other.is_closed else "",
-            bytes_per_s=None if one.is_closed and other.is_closed else min(one.line, other.line) * MBIT,
+            bytes_per_s=None if one.is_closed and other.is_closed else min(one.mbit, other.mbit) * MBIT,
         )
         for one in labs
         for other in labs
@@ -88,7 +88,7 @@ def test_an_old_machine_is_slow_and_adds_little() -> None:
     assert machines == "old is slow: 200 steps/s a node, where 1,000 are usual; it adds 9% of all steps."
 
 
-def test_the_fastest_machine_may_be_the_dearest() -> None:
+def test_the_fastest_machine_may_be_the_most_expensive() -> None:
     """Twice the steps at six times the price: a step there costs three times as much."""
     machines, _ = swarm_of(Lab("small", price=0.1), Lab("large", steps_per_s=2_000.0, price=0.6), Lab("own")).verdict
     assert machines == "large is expensive: a step there costs 3.0 times what it costs on small."
@@ -101,7 +101,7 @@ def test_a_host_with_many_nodes_is_not_fast_for_that() -> None:
 
 def test_a_thin_line_is_the_bottleneck_if_the_experiment_would_use_more() -> None:
     """2 mbit/s are short for a node that would send 5, and plenty for one that sends 0.1."""
-    labs = Lab("town"), Lab("city"), Lab("farm", line=2.0)
+    labs = Lab("town"), Lab("city"), Lab("farm", mbit=2.0)
     assert swarm_of(*labs).verdict[1] == (
         "The bottleneck: farm sends 2.0 mbit/s, where this experiment would use 5.0; its nodes exchange less often."
     )
@@ -110,7 +110,7 @@ def test_a_thin_line_is_the_bottleneck_if_the_experiment_would_use_more() -> Non
 
 def test_of_two_hosts_nobody_knows_whose_line_is_thin() -> None:
     """Only a third one shows it, so the way between them is named."""
-    _, lines = swarm_of(Lab("town"), Lab("farm", line=2.0)).verdict
+    _, lines = swarm_of(Lab("town"), Lab("farm", mbit=2.0)).verdict
     assert lines.startswith("The bottleneck: town to farm carries 2.0 mbit/s")
 
 
@@ -125,8 +125,8 @@ def test_two_closed_hosts_are_named() -> None:
 # -- The table ---------------------------------------------------------------------------------------
 
 
-def test_a_few_hosts_are_shown_with_every_line() -> None:
-    text = shown(swarm_of(Lab("lab1", price=0.5), Lab("lab2"), Lab("home", line=9.7, is_closed=True)))
+def test_a_few_hosts_are_shown_with_every_link() -> None:
+    text = shown(swarm_of(Lab("lab1", price=0.5), Lab("lab2"), Lab("home", mbit=9.7, is_closed=True)))
     assert "7.2 M" in text  # 1,000 steps/s for an hour, twice
     assert "9.7, closed" in text and "100, 20" in text
     assert max(map(len, shown(swarm_of(Lab("lab1"), Lab("lab2")), width=60).splitlines())) <= 60
@@ -142,7 +142,7 @@ def test_a_machine_that_others_use_is_said_to_be_busy() -> None:
 
 def test_of_many_hosts_the_median_and_the_worst_line_are_shown() -> None:
     labs = [Lab(f"lab{number}") for number in range(39)]
-    text = shown(swarm_of(*labs, Lab("farm", line=1.0, is_closed=True)))
+    text = shown(swarm_of(*labs, Lab("farm", mbit=1.0, is_closed=True)))
     assert "round trip  median 20 ms" in text
     assert "median 100, worst 1.0: " in text and "farm" in text
     assert "39 of 1,560 connections cannot be opened" in text

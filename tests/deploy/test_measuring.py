@@ -40,14 +40,14 @@ def far_away(address: str, there_s: float) -> Iterator[str]:
             goal.shutdown(socket.SHUT_WR)
 
     def accept() -> None:
-        near, _ = door.accept()
+        near, _ = relay.accept()
         far = socket.create_connection((host, int(port)))
         for ends in ((near, far), (far, near)):
             threading.Thread(target=carry, args=ends, daemon=True).start()
 
-    with socket.create_server(("127.0.0.1", 0)) as door:
+    with socket.create_server(("127.0.0.1", 0)) as relay:
         threading.Thread(target=accept, daemon=True).start()
-        yield f"127.0.0.1:{door.getsockname()[1]}"
+        yield f"127.0.0.1:{relay.getsockname()[1]}"
         is_over.set()
 
 
@@ -55,20 +55,20 @@ def dial(*addresses: str, token: str = TOKEN, node: tuple[str, ...] = ()) -> dic
     return probe.round_trip_to({"addresses": list(addresses), "node_addresses": list(node)}, token.encode())
 
 
-def line(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
+def link(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
     return probe.measure_line(probe.Home("unused"), {"address": address, "token": token, "bytes": size, "seconds": 3.0})
 
 
 # -- Two hosts ---------------------------------------------------------------------------------------
 
 
-def test_two_hosts_measure_their_line() -> None:
-    """One listens and one dials; 20 ms there and 20 back are 40, and loopback carries more than any line."""
+def test_two_hosts_measure_their_link() -> None:
+    """One listens and one dials; 20 ms there and 20 back are 40, and loopback carries more than any link."""
     with listening() as address, far_away(address, 0.02) as remote:
         found = dial(remote)
         assert found["address"] == remote and 0.04 <= found["round_trip_s"] < 0.2
         assert dial(address)["round_trip_s"] < 0.02
-        measured = line(address)
+        measured = link(address)
     assert measured["error"] == "" and min(measured["sent_per_s"], measured["received_per_s"]) > 1e7
 
 
@@ -77,7 +77,7 @@ def test_who_does_not_know_the_token_gets_nothing() -> None:
     with listening() as address:
         refused = dial(address, token="guessed")
         assert refused["error"] and refused["round_trip_s"] is None
-        stranger = line(address, token="guessed")
+        stranger = link(address, token="guessed")
         assert stranger["error"] and stranger["sent_per_s"] is stranger["received_per_s"] is None
         host, _, port = address.rpartition(":")
         with socket.create_connection((host, int(port))) as talker:
@@ -91,7 +91,7 @@ def test_who_does_not_know_the_token_gets_nothing() -> None:
 
 
 def test_no_more_is_sent_than_was_said() -> None:
-    """A metered line must be able to count on it, whatever the visitor would take."""
+    """A metered connection must be able to count on it, whatever the visitor would take."""
     with listening(size=300_000) as address:
         connection = probe._visit(address, TOKEN.encode(), probe.GIVE)
         with connection:
@@ -130,7 +130,7 @@ def test_few_hosts_all_meet_once(count: int) -> None:
 
 
 def test_forty_hosts_meet_eleven_others_each() -> None:
-    """Not 780 pairs: each host's line is used as often as among twelve, and so is everybody's time."""
+    """Not 780 pairs: each host's link is used as often as among twelve, and so is everybody's time."""
     tournament = rounds(40)
     met = {frozenset(pair) for pairs in tournament for pair in pairs}
     assert len(tournament) == ROUNDS_MAX and len(met) == 220

@@ -25,7 +25,7 @@ from gossip.errors import SpecError
 from gossip.live.node_folder import first_swarm_file
 from gossip.net.tickets import mint, swarm_id
 from gossip.process import batch_systems
-from gossip.process.batch_systems import BatchJob, pbs_jobs_in, refusal
+from gossip.process.batch_systems import BatchJob, batch_error, pbs_jobs_in
 from gossip.runs.swarmfile import write_swarm_file
 from gossip.spec import load
 
@@ -172,13 +172,15 @@ REFUSED = "sbatch: error: Batch job submission failed: "
 )  # fmt: skip
 def test_what_a_queue_refuses_is_one_sentence_with_what_to_do(system: str, text: str, code: str, said: str) -> None:
     """The texts are those of the systems themselves."""
-    error = refusal(system, "qsub", text)
+    error = batch_error(system, "qsub", text)
     assert error.code == code and said in str(error) and "\n" not in str(error)
 
 
 def test_a_host_without_the_command() -> None:
     """Somebody wrote slurm: before a machine that is no login node."""
-    with pytest.raises(batch_systems.Refusal, match=r"^no sbatch-x there; name the login node of a cluster with Slurm"):
+    with pytest.raises(
+        batch_systems.MachineError, match=r"^no sbatch-x there; name the login node of a cluster with Slurm"
+    ):
         batch_systems.ask("slurm", ["sbatch-x"])
 
 

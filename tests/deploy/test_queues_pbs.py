@@ -1,4 +1,4 @@
-"""PBS, played by a program that takes the options of its manual pages: submit, look, leave, and nothing is left."""
+"""PBS, played by a program that takes the options of its manual pages: submit, list, leave, and nothing is left."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossip.deploy.queued_swarm import QueuedSwarm
 from gossip.deploy.ssh.remote.jobs import QueueHome, start_jobs, stop_jobs
 from gossip.observe import read_events
 from gossip.process.batch_systems import ask
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 # In the place of the environment's Python: reads what it is told, and runs until it is asked to leave, which takes it a
 # moment; with `deaf` beyond that.
@@ -110,7 +110,7 @@ def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
 def test_a_queue_that_is_not_there(home: QueueHome) -> None:
     """Nothing is submitted, and the sentence says what to write into the hostfile."""
     home.queue["options"]["queue"] = "nowhere"
-    with pytest.raises(Refusal, match=r"Unknown queue .*say which with queue="):
+    with pytest.raises(MachineError, match=r"Unknown queue .*say which with queue="):
         start_jobs(home, request("n0"))
     assert home.jobs() == {}
 

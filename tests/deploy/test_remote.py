@@ -54,7 +54,7 @@ def call(ssh: Ssh, action: str, python: str = sys.executable, **more: Any) -> di
 
 
 def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
-    """Looking leaves no trace."""
+    """A probe leaves no trace."""
     found = call(connect(), "probe")
     assert found["stamp"] == {} and found["wheels"] == {} and found["nodes"] == [] and found["free_bytes"] > 0
     assert not (tmp_path / ".gossip").exists()
@@ -290,8 +290,8 @@ def test_a_process_that_only_has_the_number_of_ours_is_left_alone(connect: Conne
     """After a restart of the machine a node's number may be anybody's: it is neither shown nor stopped."""
     run = run_of(tmp_path, "n0", b"")
     lives(run, pid=1, born="another time")
-    (look,) = call(connect(), "status")["nodes"]
-    assert look["state"] == "died" and look["pid"] == 0
+    (node,) = call(connect(), "status")["nodes"]
+    assert node["state"] == "died" and node["pid"] == 0
     assert call(connect(), "stop", goodbye_s=0.0, purge=False) == {"stopped": [], "killed": []}
 
 
@@ -302,8 +302,8 @@ def test_the_last_status_may_be_in_the_older_file(connect: Connect, tmp_path: Pa
         says("started", 1.0, key="aa") + says("status", 2.0, step=70, accuracy=0.5, phase="training", members=3)
     )
     lives(run)
-    (look,) = call(connect(), "status")["nodes"]
-    assert (look["state"], look["step"], look["accuracy"], look["members"]) == ("training", 70, 0.5, 3)
+    (node,) = call(connect(), "status")["nodes"]
+    assert (node["state"], node["step"], node["accuracy"], node["members"]) == ("training", 70, 0.5, 3)
 
 
 def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp_path: Path) -> None:
@@ -312,9 +312,9 @@ def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp
     (run / "run.json").write_text('{"result": {"outcome": "left"}}')
     lives(run, pid=1, born="another time", began=3.0, log_bytes=6)
     (run.parent / "start.log").write_text("gossip: tcp://0.0.0.0:7700: cannot listen\n")
-    (look,) = call(connect(), "status")["nodes"]
-    assert (look["state"], look["step"], look["why"]) == ("died", 50, "tcp://0.0.0.0:7700: cannot listen")
-    assert look["has_state"]
+    (node,) = call(connect(), "status")["nodes"]
+    assert (node["state"], node["step"], node["why"]) == ("died", 50, "tcp://0.0.0.0:7700: cannot listen")
+    assert node["has_state"]
     (run / "run.json").write_text('{"result": {"outcome": "finished"}}')  # and then was killed
     assert call(connect(), "status")["nodes"][0]["state"] == "finished"
 

@@ -74,8 +74,8 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
     monkeypatch.setenv("PATH", f"{someone.programs}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path / "state"))
     monkeypatch.setattr(fleet, "QUIET_S", 0.2)  # these clouds forget no order
-    monkeypatch.setattr(fleet, "LOOK_EVERY_S", 0.05)
-    monkeypatch.setattr(renting, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
+    monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "BOOT_S", 0.1)  # nothing boots here
     yield someone
 
@@ -279,7 +279,7 @@ def test_a_machine_that_is_not_known_to_end_is_given_its_end(
     machines = {name: one | {"ends": False, "made": made} for name, one in user.state()["machines"].items()}
     user.change(machines=machines, commands=[])
     state = StateFolder(tmp_path / "state", "mnist-mlp")
-    fleet.Fleet(state, state.load()).look(mends=False)
+    fleet.Fleet(state, state.load()).refresh(sets_shutdown=False)
     assert user.state()["machines"] == machines
 
     user.change(refusals=[("^az vm auto-shutdown", "ERROR: (ServiceUnavailable) later")])
@@ -316,7 +316,7 @@ def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_others_may_look_while_it_goes_down(user: User, tmp_path: Path) -> None:
+def test_status_works_while_it_goes_down(user: User, tmp_path: Path) -> None:
     """`down` ends an `up` in another window; `status` and `logs` there go on."""
     user.types(*user.up)
     with StateFolder(tmp_path / "state", "mnist-mlp").going_down():

@@ -26,8 +26,8 @@ def holding(pipe: Path) -> list[str]:
 
 def ended(words: list[str]) -> tuple[int, str]:
     """The exit status of a command that is let run, and its words."""
-    with ChildGuard() as lifeline:
-        process = lifeline.start(words)
+    with ChildGuard() as guard:
+        process = guard.start(words)
         _, errors = process.communicate()
     return process.returncode, errors.decode()
 
@@ -45,8 +45,8 @@ def test_what_it_leaves_running_is_waited_for(tmp_path: Path) -> None:
     """As long as that may still complain: a copy is not made before it is."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with ChildGuard() as lifeline:
-        process = lifeline.start(["sh", "-c", '(read line < "$1"; echo late >&2) & exit 0', "sh", str(pipe)])
+    with ChildGuard() as guard:
+        process = guard.start(["sh", "-c", '(read line < "$1"; echo late >&2) & exit 0', "sh", str(pipe)])
         pipe.write_text("go\n")
         assert process.communicate() == (None, b"late\n")
     assert process.returncode == 0
@@ -54,21 +54,21 @@ def test_what_it_leaves_running_is_waited_for(tmp_path: Path) -> None:
 
 def test_a_closed_lifeline_ends_it_and_what_it_has_started(tmp_path: Path) -> None:
     words = holding(tmp_path / "pipe")
-    with ChildGuard() as lifeline:
-        process = lifeline.start(words)
+    with ChildGuard() as guard:
+        process = guard.start(words)
         with (tmp_path / "pipe").open() as held:
             assert held.readline() == "ready\n"
-            lifeline.close()
+            guard.close()
             assert held.read() == ""
         assert process.communicate() == (None, b"")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_to_the_guardian_ends_it_all(tmp_path: Path, number: int) -> None:
+def test_a_signal_to_the_guard_ends_it_all(tmp_path: Path, number: int) -> None:
     """systemd's, to every process of a unit."""
     words = holding(tmp_path / "pipe")
-    with ChildGuard() as lifeline:
-        process = lifeline.start(words)
+    with ChildGuard() as guard:
+        process = guard.start(words)
         with (tmp_path / "pipe").open() as held:
             held.readline()
             process.send_signal(number)
@@ -80,8 +80,8 @@ def test_a_signal_to_the_guardian_ends_it_all(tmp_path: Path, number: int) -> No
 def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None:
     """The main one waits for the command, and would not wake to call a handler."""
     words = holding(tmp_path / "pipe")
-    with ChildGuard() as lifeline:
-        process = lifeline.start(words)
+    with ChildGuard() as guard:
+        process = guard.start(words)
         with (tmp_path / "pipe").open() as held:
             held.readline()
             main = Path(f"/proc/{process.pid}/stat")
@@ -93,16 +93,16 @@ def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None
 
 
 def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
-    """Closed before the guardian runs, while it starts the command, just after: whatever it had come to is gone."""
+    """Closed before the guard runs, while it starts the command, just after: whatever it had come to is gone."""
     words = holding(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # as if somebody listened
     os.set_blocking(held, True)
     for spins in (0, 0, 0, *range(0, 400_000, 10_000)):
-        with ChildGuard() as lifeline:
-            process = lifeline.start(words)
+        with ChildGuard() as guard:
+            process = guard.start(words)
             for _ in range(spins):
                 pass
-            lifeline.close()
+            guard.close()
             process.communicate()
         while os.read(held, 4096):  # until nobody holds the other end
             pass
@@ -111,7 +111,7 @@ def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV])
 def test_it_does_not_outlive_whoever_started_it(tmp_path: Path, number: int) -> None:
-    """However that ended: nobody closes the lifeline but the kernel."""
+    """However that ended: nobody closes the guard but the kernel."""
     words = holding(tmp_path / "pipe")
     program = (
         "import sys; from gossip.process.child_guard import ChildGuard as G; it = G(); it.start(sys.argv[1:]).wait()"

@@ -15,12 +15,12 @@ import time
 from gossip.apps.queue.store import Job
 from gossip.process.batch_systems import SYSTEMS, ask
 from gossip.process.child_guard import ChildGuard
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 from gossip.process.remote_process import GONE_S, GRACE_S, line_above, words_above, words_around
 
 SLURM_MAX = 64  # jobs that wait or run there at the same time: each has processes here
 SLURM_ENDS_WITHIN_S = 60.0  # after SIGKILL; a compute node that is lost may keep a job for longer
-LOOK_EVERY_S = 1.0
+POLL_EVERY_S = 1.0
 # ssh takes a connection for dead only after the host does: then nothing runs there any more.
 PATIENT = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
 
@@ -110,7 +110,7 @@ class Slurm(Here):
         _cancel(job)
         deadline = time.monotonic() + SLURM_ENDS_WITHIN_S
         while has_been_asked and _is_in_slurm(job) and time.monotonic() < deadline:
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_EVERY_S)
 
     def has_ended(self, job: Job, seconds: float) -> bool:
         return not _is_in_slurm(job) or seconds > SLURM_ENDS_WITHIN_S
@@ -131,7 +131,7 @@ def _is_in_slurm(job: Job) -> bool:
 
 def _ask_slurm(words: list[str]) -> str:
     """What a command of Slurm prints; "" where it gives no answer."""
-    with contextlib.suppress(Refusal):
+    with contextlib.suppress(MachineError):
         return ask("slurm", words, is_strict=False)
     return ""
 

@@ -47,7 +47,7 @@ _SCOPE = re.compile(
     r"\b(?:(train(?:ing)?)|val(?:id(?:ation)?)?|test(?:ing)?|eval(?:uation)?|dev|held-out|holdout)\b(?!\.\w)",
     re.IGNORECASE,
 )
-_BEFORE = 60  # characters before a name that are looked at
+_BEFORE = 60  # characters before a name that are searched
 _EARLIER = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)  # figures of an earlier run
 
 

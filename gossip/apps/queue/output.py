@@ -16,7 +16,7 @@ from gossip.observe import EventFile, EventLog, strict_json
 from gossip.training.loss_watch import Finding
 
 OUTPUT_BYTES_MAX = 256 << 20  # kept of what a command prints
-LINE_BYTES_MAX = 64 << 10  # looked at for figures
+LINE_BYTES_MAX = 64 << 10  # searched for figures
 # Lines with figures that are told: at once so many, and then so many a second. So the curves of a short command are
 # whole, and one that prints for days fills no disk.
 AT_ONCE, PER_S = 1_000, 5

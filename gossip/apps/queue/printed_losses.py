@@ -1,4 +1,4 @@
-"""Notices from the losses that a program prints that its training has failed.
+"""Notices from the losses that a program prints that its run has failed.
 
 Nothing is known of the program. It may go on from a checkpoint, train several models one after the other on harder and
 harder data, or print a loss that may rise, as a GAN's. So only what no healthy training shows is a finding: a loss that
@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from gossip.training.loss_watch import Finding, above_start, not_finite
 
 SMOOTH = 0.05  # weight of a new loss in the moving average: about the last 20 count
-FIRST = 5  # losses that say where the training began
+FIRST = 5  # losses that say where the run began
 LOST = 10  # losses in a row that are not finite: mixed precision skips some steps
 STAYS = 100  # losses in a row that are too high, and do not fall
 # Times the first losses: the same training on harder data begins at a few times them. An explosion goes from USUAL to

@@ -1,6 +1,6 @@
 """Starts the jobs of the queue as cores, memory and cards become free. One process per queue; it holds a lock.
 
-It ends once nothing waits or runs, and is started again by whoever adds a job, or looks at the queue after a reboot.
+It ends once nothing waits or runs, and is started again by whoever adds a job, or lists the queue after a reboot.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from gossip.process.logout import outliving
 from gossip.process.processes import is_alive, mark_of, start_in_background
 from gossip.util.limits import available_cores, granted_memory
 from gossip.util.locks import Lock, is_locked
+from gossip.util.shipped import PACKAGE
 
-LOOK_EVERY_S = 0.5
-LOOK_ANYWAY_S = 30.0  # at all jobs, also where nothing is known to have changed
-LOST_LOOK_EVERY_S = 2.0  # at a job elsewhere that is ending: all users share Slurm's controller
+POLL_EVERY_S = 0.5
+RESCAN_EVERY_S = 30.0  # between scans of all jobs, even if nothing is known to have changed
+LOST_POLL_EVERY_S = 2.0  # for a remote job that is ending: all users share Slurm's controller
 PAUSE_S = 10.0  # after a supervisor that ended before it began: the next one will hardly do better at once
 
 
@@ -59,8 +60,8 @@ def _cards() -> int:
 
 
 @dataclass(slots=True)
-class Outlook:
-    """What a look at all jobs has found, and what would change it besides a change of a job."""
+class Scan:
+    """The result of a scan of all jobs, and what makes it stale besides a change of a job."""
 
     version: tuple[int, int]  # of the queue's file
     has_work: bool = True
@@ -78,43 +79,43 @@ class Outlook:
 
 
 class Scheduler:
-    """Looks at the queue again and again."""
+    """Polls the queue, and starts the jobs that are due."""
 
     def __init__(self, store: Store, machine: Capacity, start: Callable[[Job], int] | None = None) -> None:
         """start: starts the supervisor of a job and returns its process id."""
         self._store, self._machine = store, machine
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
         self._claims: dict[int, int] = {}  # the supervisor's process id, by job
-        self._lost: dict[int, tuple[float, float]] = {}  # by job: since when it has no supervisor, when to look again
+        self._lost: dict[int, tuple[float, float]] = {}  # by job: since when it has no supervisor, when to poll again
         self._starts_after = 0.0
-        self._outlook = Outlook((-1, -1))
+        self._last_scan = Scan((-1, -1))
 
     def run(self, stays: bool = False) -> None:
         """Until nothing waits or runs any more; stays: until the queue's file is gone."""
         while self._store.path.exists():
             # A full disk, a file that is locked for long, no process left: the queue waits until that has passed.
             with contextlib.suppress(sqlite3.OperationalError, OSError):
-                if not self.look() and not stays:
+                if not self.poll() and not stays:
                     return
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_EVERY_S)
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Do what is due. Returns whether anything waits or runs.
 
-        Looks at all jobs only where something may have changed: there may be thousands, for days.
+        Scans all jobs only if something may have changed: there may be thousands, for days.
         """
         version = self._store.version()
-        if not self._outlook.still_holds(version):
-            self._outlook = Outlook(version)
-            jobs = self._look_at_all()
-            self._look_ahead(jobs)
-        return self._outlook.has_work
+        if not self._last_scan.still_holds(version):
+            self._last_scan = Scan(version)
+            jobs = self._scan()
+            self._plan_next_scan(jobs)
+        return self._last_scan.has_work
 
-    def _look_at_all(self) -> dict[int, Job]:
+    def _scan(self) -> dict[int, Job]:
         jobs = self._store.jobs(is_open=True)
         for job in jobs:
             self._check_on(job)
-        if self._store.version() != self._outlook.version:
+        if self._store.version() != self._last_scan.version:
             jobs = self._store.jobs(is_open=True)
         found = {job.id: job for job in jobs}
         full = set()  # places where a job waits for room, which no later one takes from it
@@ -129,19 +130,19 @@ class Scheduler:
                 found[job.id] = self._store.job(job.id)
         return found
 
-    def _look_ahead(self, jobs: dict[int, Job]) -> None:
+    def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
         """Note until when there is nothing to do."""
-        outlook, now = self._outlook, time.monotonic()
-        outlook.has_work = any(map(_is_open, jobs.values()))
-        outlook.until = min(now + LOOK_ANYWAY_S, self._starts_after if self._starts_after > now else math.inf)
+        scan, now = self._last_scan, time.monotonic()
+        scan.has_work = any(map(_is_open, jobs.values()))
+        scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
         if self._lost:
-            outlook.until = now
+            scan.until = now
         for job in jobs.values():
             if job.state == CLAIMED:
                 supervisor = self._claims.get(job.id, 0)
-                outlook.processes.add((supervisor, mark_of(supervisor)))
+                scan.processes.add((supervisor, mark_of(supervisor)))
             elif _holds(job):
-                outlook.processes.add((job.pid, job.process))
+                scan.processes.add((job.pid, job.process))
 
     def _check_on(self, job: Job) -> None:
         """Name what was cut off."""
@@ -156,12 +157,12 @@ class Scheduler:
     def _has_ended(self, job: Job) -> bool:
         """Whether the command of a job that has lost its supervisor is over: elsewhere it may still save something."""
         now = time.monotonic()
-        since, look_at = self._lost.setdefault(job.id, (now, now))
-        if now < look_at:
+        since, poll_at = self._lost.setdefault(job.id, (now, now))
+        if now < poll_at:
             return False
         if since == now:
             place_of(job.place).make_sure_it_ended(job)
-        self._lost[job.id] = since, time.monotonic() + LOST_LOOK_EVERY_S
+        self._lost[job.id] = since, time.monotonic() + LOST_POLL_EVERY_S
         if not place_of(job.place).has_ended(job, now - since):
             return False
         del self._lost[job.id]
@@ -177,7 +178,7 @@ class Scheduler:
             jobs[job.id] = self._store.job(job.id)
             return False
         if _disk(job, "free") < job.disk:
-            self._outlook.disks[job.folder] = min(job.disk, self._outlook.disks.get(job.folder, job.disk))
+            self._last_scan.disks[job.folder] = min(job.disk, self._last_scan.disks.get(job.folder, job.disk))
             self._store.explain(job.id, f"begins once {job.disk / 1e9:.1f} GB of its disk are free")
             return False
         return all(each.state == DONE for each in before) and not _holds(job)
@@ -243,8 +244,9 @@ START = (
 
 def _start_module(module: str, *words: str) -> int:
     """Run a module in the background. Returns the id of its process."""
+    # Not by __file__, which is None in a scheduler that a program of an earlier version has started by its old name.
     process = start_in_background(
-        [*outliving("the queue"), sys.executable, "-P", "-c", START, str(Path(__file__).parents[3]), module, *words],
+        [*outliving("the queue"), sys.executable, "-P", "-c", START, str(PACKAGE.parent), module, *words],
         cwd="/",  # it holds no folder that somebody may want to unmount
         env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
     )

@@ -250,7 +250,7 @@ class Store:
             self._change(number, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
 
     def release(self, number: int) -> None:
-        """A claimed job whose supervisor never said a word: it has not run, and waits again."""
+        """A claimed job whose supervisor never reported: it has not run, and waits again."""
         self._change(number, (CLAIMED,), state=WAITING)
 
     def refuse(self, number: int, why: str) -> None:

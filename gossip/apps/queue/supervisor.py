@@ -39,9 +39,9 @@ from gossip.process.batch_systems import without_lost_ones
 from gossip.process.child_guard import NOT_FOUND, ChildGuard
 from gossip.process.processes import mark_of
 
-LOOK_EVERY_S = 1.0
-LEFT_S = 2.0  # for what it has left running to print its last words
-END_LOOK_EVERY_S = 0.1  # at what still runs
+POLL_EVERY_S = 1.0
+LEFT_S = 2.0  # for what it has left running to print its last output
+END_POLL_EVERY_S = 0.1  # for processes that still run
 
 _signals: list[int] = []  # received: a machine that shuts down sends SIGTERM to all, and then waits for a while
 
@@ -71,7 +71,7 @@ def main() -> None:
                 store.end(job.id, state, status, why)
                 return
             except sqlite3.OperationalError:
-                time.sleep(LOOK_EVERY_S)  # a full disk: told once there is room
+                time.sleep(POLL_EVERY_S)  # a full disk: told once there is room
 
 
 def new_folder(job: Job) -> Path:
@@ -124,12 +124,12 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
     """Read what the command prints until nothing of it runs any more. Returns why it was ended; "" where it was not."""
     began, ends_at, why = time.monotonic(), math.inf, ""
-    looked = began
-    while not output.read(process, LOOK_EVERY_S):
+    polled = began
+    while not output.read(process, POLL_EVERY_S):
         now = time.monotonic()
-        if now < looked + LOOK_EVERY_S / 2:
+        if now < polled + POLL_EVERY_S / 2:
             continue  # it prints much
-        looked = now
+        polled = now
         if now > ends_at:
             guard.close()
             break
@@ -145,7 +145,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
         ends_at = time.monotonic() + LEFT_S
     # A shell ends at once, while the program that it has started still saves something.
     while time.monotonic() < ends_at and _is_group_alive(process.pid):
-        time.sleep(END_LOOK_EVERY_S)
+        time.sleep(END_POLL_EVERY_S)
     guard.end_rest(process)
     return why
 

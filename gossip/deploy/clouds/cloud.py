@@ -27,7 +27,7 @@ class RentedMachine:
     name: str
     id: str  # what the cloud's command to delete it takes
     place: str
-    address: str  # from outside; "" while it has none
+    address: str  # the public one; "" while it has none
     runs: bool  # False once it is stopped, or being deleted
     made_at: float | None = None  # in unix seconds; needed only where the cloud has a `limit`
 
@@ -50,7 +50,7 @@ class Cloud:
     program: str  # the user's own, logged in by the user
     install: str  # where the program comes from
     place: str  # what the word behind the colon is called there
-    places: str  # pattern of such words: what looks otherwise is no place of this cloud
+    places: str  # pattern that every place of this cloud matches
     example: str
     example_type: str
     account: str  # prints, as JSON, in which account or project the program works

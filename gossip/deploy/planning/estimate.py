@@ -93,7 +93,7 @@ def plan(
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
     }
     disk["data"] = disk["data"] or data  # as it is in memory
-    # Nodes exchange less where data are alike, once loss and learning rate fall: protocol/exchanging/density.py.
+    # Nodes exchange less on IID data, once loss and learning rate fall: protocol/exchanging/density.py.
     slows_down = experiment.exchange.every_steps == "auto" and experiment.partition.kind == "iid"
     disk["total"] = disk["data"] + disk["checkpoints"] + disk["model"] + disk["events_max"]
     return {
@@ -319,7 +319,7 @@ def lines(found: dict[str, Any]) -> list[str]:
 
 
 def lines_of_space(found: dict[str, Any]) -> list[str]:
-    """Memory and disk space, which every machine needs alike."""
+    """Memory and disk space, which are the same on every machine."""
     memory, disk = found["memory"], found["disk"]
     return [
         f"memory   {size(memory['total'])} a node",

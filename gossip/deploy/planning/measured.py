@@ -37,7 +37,7 @@ class HostFigures(msgspec.Struct, frozen=True, kw_only=True):
     training: list[str] = []  # nodes that trained there meanwhile, and shared its cores
     threads: int = 0  # of each node
     steps_per_s: float = 0.0  # of all its nodes together
-    wanted_bytes_per_s: float = 0.0  # what a node would send on a line without limit; it receives as much
+    wanted_bytes_per_s: float = 0.0  # what a node would send with unlimited bandwidth; it receives as much
     price_per_hour: float | None = None
     steps_per_money: float | None = None  # steps that 1.00 buys, in the currency of the price
     costs: Measured | None = None  # of one node there
@@ -82,8 +82,8 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
     def round_trips_s(self, host: str) -> list[float]:
         return sorted(link.round_trip_s for link in self.links_of(host) if link.round_trip_s is not None)
 
-    def lines(self) -> tuple[dict[str, float], dict[str, float]]:
-        """What each host's own line carries: the most bytes per second that it sent to any other, and received.
+    def bandwidths(self) -> tuple[dict[str, float], dict[str, float]]:
+        """What each host's own link carries: the most bytes per second that it sent to any other, and received.
 
         Hosts for which nothing was measured are left out.
         """

@@ -1,6 +1,6 @@
-"""The report of `gossip deploy measure`: a table of the hosts, their lines, and the verdict.
+"""The report of `gossip deploy measure`: a table of the hosts, their links, and the verdict.
 
-The lines are a table of each host with each other one. Where that is too wide, their median and the worst are shown.
+The links are a table of each host with each other one. Where that is too wide, their median and the worst are shown.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FIRST_TO_GO = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nu
 
 def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
     """The whole report. The hosts' table loses columns where the terminal is narrow."""
-    up, down = swarm.lines()
+    up, down = swarm.bandwidths()
     rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
     columns = [name for name in COLUMNS if has_price or name not in ("price\n/h", "steps\nfor 1.00")]

@@ -1,4 +1,4 @@
-"""Says in a few sentences which measured machine is slow or dear, and which line is short for the experiment."""
+"""Says which measured machine is slow or expensive, and which link is too slow for the experiment."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from gossip.deploy.planning.measured import MeasuredSwarm
 
 SLOW = 0.5  # a host is slow whose nodes do less than this share of the median host's steps
-DEAR = 1.5  # a host is dear where a step costs more than so many times what it costs at the cheapest
+EXPENSIVE = 1.5  # a host is expensive if a step costs more than this many times what it costs on the cheapest
 SHOWN_MAX = 3  # pairs named one by one
 
 
 @dataclass(frozen=True, slots=True)
 class _Way:
-    """A line, or the way from one host to another."""
+    """A host's link, or the path from one host to another."""
 
     name: str
     verb: str
@@ -28,8 +28,8 @@ class _Way:
 
 
 def verdict(swarm: MeasuredSwarm) -> list[str]:
-    """One sentence about the machines, one about their lines, and one more where some cannot connect."""
-    return [sentence for sentence in (_of_machines(swarm), _of_lines(swarm), _of_closed_pairs(swarm)) if sentence]
+    """One sentence about the machines, one about their links, and one more where some cannot connect."""
+    return [sentence for sentence in (_of_machines(swarm), _of_links(swarm), _of_closed_pairs(swarm)) if sentence]
 
 
 def mbits(bytes_per_s: float) -> str:
@@ -53,20 +53,20 @@ def _of_machines(swarm: MeasuredSwarm) -> str:
         )
     bought = {host.host: host.steps_per_money for host in swarm.timed if host.steps_per_money}
     if len(bought) > 1:
-        cheapest, dearest = (choose(bought, key=lambda name: bought[name]) for choose in (max, min))
-        if (times := bought[cheapest] / bought[dearest]) > DEAR:
-            found.append(f"{dearest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}")
+        cheapest, costliest = (choose(bought, key=lambda name: bought[name]) for choose in (max, min))
+        if (times := bought[cheapest] / bought[costliest]) > EXPENSIVE:
+            found.append(f"{costliest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}")
     if found:
         return "; ".join(found) + "."
     return f"No host is slow or expensive: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s a node."
 
 
-def _of_lines(swarm: MeasuredSwarm) -> str:
-    lines, ways = list(_lines(swarm)), list(_ways(swarm))
+def _of_links(swarm: MeasuredSwarm) -> str:
+    links, ways = list(_links(swarm)), list(_ways(swarm))
     if not ways:
         return ""
-    short_lines = [line for line in lines if line.share < 1]  # where a host's own line is short, so is each way over it
-    shortest = min(short_lines or ways, key=lambda way: way.share)
+    short_links = [link for link in links if link.share < 1]  # a slow link slows every path over it
+    shortest = min(short_links or ways, key=lambda way: way.share)
     figures = f"{shortest.name} {shortest.verb} {mbits(shortest.carries)} mbit/s"
     if shortest.share < 1:
         return (
@@ -76,21 +76,21 @@ def _of_lines(swarm: MeasuredSwarm) -> str:
     return f"No connection is too slow: {figures}, and this experiment uses {mbits(shortest.wanted)} of them."
 
 
-def _lines(swarm: MeasuredSwarm) -> Iterator[_Way]:
-    """Each host's own line, both ways, against what all its nodes would use.
+def _links(swarm: MeasuredSwarm) -> Iterator[_Way]:
+    """Each host's own link, both ways, against what all its nodes would use.
 
-    Nothing for two hosts: which of their lines is the thin one shows only beside a third.
+    Nothing for two hosts: which of their links is the slow one shows only beside a third.
     """
-    if len(swarm.lines()[0]) < 3:
+    if len(swarm.bandwidths()[0]) < 3:
         return
-    for carried, verb in zip(swarm.lines(), ("sends", "receives"), strict=True):
+    for carried, verb in zip(swarm.bandwidths(), ("sends", "receives"), strict=True):
         for host in swarm.timed:
             if host.host in carried:
                 yield _Way(host.host, verb, carried[host.host], host.slots * host.wanted_bytes_per_s)
 
 
 def _ways(swarm: MeasuredSwarm) -> Iterator[_Way]:
-    """Each way from host to host, against its part of that: a node exchanges with all others alike."""
+    """Each path from host to host, against its share of that: a node exchanges equally with all others."""
     hosts = {host.host: host for host in swarm.timed}
     for link in swarm.links:
         if link.bytes_per_s is not None and link.sender in hosts and link.receiver in hosts:

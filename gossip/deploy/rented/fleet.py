@@ -28,11 +28,11 @@ from gossip.errors import GossipError
 
 PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
 AT_ONCE_MAX = 8  # commands of the clouds' programs
-LOOK_EVERY_S = 3.0
+POLL_EVERY_S = 3.0
 QUIET_S = 30.0  # nothing may have been there for so long: an order that was under way turns up within it
 END_WITHIN_S = 900.0
 ASK_AGAIN_S = 60.0  # a machine that still is there so long after it was deleted is deleted again
-FOR_THE_USER = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not mend
+FOR_THE_USER = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
 
 Place = tuple[str, str]  # a key of CLOUDS, and the place there
 
@@ -71,13 +71,13 @@ class Fleet:
 
     # -- What there is -------------------------------------------------------------------------------
 
-    def look(self, mends: bool = True) -> dict[str, HostError]:
+    def refresh(self, sets_shutdown: bool = True) -> dict[str, HostError]:
         """Ask the clouds, and note in the deployment how each machine is reached. Returns why others are not there.
 
-        mends: give an end to each machine that has none.
+        sets_shutdown: set a shutdown time for each machine that has none.
         """
         listed, silent = self._listed(self.deployment.rented_at)
-        if mends:
+        if sets_shutdown:
             self._limit(listed)
         by_name = {machine.name: machine for machine in sorted(listed, key=lambda one: one.runs)}  # the last one counts
         self._off = [machine for machine in listed if not machine.runs]
@@ -171,8 +171,8 @@ class Fleet:
             "StrictHostKeyChecking=yes",
             "HostKeyAlgorithms=ssh-ed25519",
         )
-        outside = "" if rental_of(host).closed else machine.address
-        return msgspec.structs.replace(host, ssh_options=options, advertise=outside)
+        public = "" if rental_of(host).closed else machine.address
+        return msgspec.structs.replace(host, ssh_options=options, advertise=public)
 
     def make_keys(self) -> None:
         """The key that opens the machines, and the one that they all show. Raises GossipError."""
@@ -218,7 +218,7 @@ class Fleet:
                     f"cannot confirm that all rented machines are deleted; still there: {left} ({why}); run "
                     "down again, or check your cloud's console"
                 )
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_EVERY_S)
 
     def _delete(self, machines: Iterable[RentedMachine]) -> dict[Place, HostError]:
         errors = {}

@@ -18,7 +18,7 @@ from rich.table import Table
 
 from gossip.deploy.clouds import CLOUDS, Cloud, words
 from gossip.deploy.rented.first_boot import boot_script
-from gossip.deploy.rented.fleet import AT_ONCE_MAX, LOOK_EVERY_S, Fleet, rental_of
+from gossip.deploy.rented.fleet import AT_ONCE_MAX, POLL_EVERY_S, Fleet, rental_of
 from gossip.deploy.rented.program import run
 from gossip.deploy.rented.shutdown_timer import time_of_day
 from gossip.deploy.ssh.calls import Calls, Outcome
@@ -53,14 +53,14 @@ def prices(fleet: Fleet, hosts: list[Host]) -> list[Price]:
             host
         )
 
-    def ask(alike: list[Host]) -> Price:
-        cloud = CLOUDS[rental_of(alike[0]).cloud]
-        if alike[0].price or not cloud.price:
-            return Price(alike, alike[0].price)
+    def ask(same_type: list[Host]) -> Price:
+        cloud = CLOUDS[rental_of(same_type[0]).cloud]
+        if same_type[0].price or not cloud.price:
+            return Price(same_type, same_type[0].price)
         try:
-            return Price(alike, cloud.price_in(run(cloud, cloud.price, fleet.values(alike[0]))))
+            return Price(same_type, cloud.price_in(run(cloud, cloud.price, fleet.values(same_type[0]))))
         except (HostError, KeyError, IndexError, TypeError, ValueError):  # an account may rent, and not see prices
-            return Price(alike, 0.0)
+            return Price(same_type, 0.0)
 
     with ThreadPoolExecutor(AT_ONCE_MAX) as pool:
         return list(pool.map(ask, kinds.values()))
@@ -128,7 +128,7 @@ def rent(fleet: Fleet, hosts: list[Host], console: Console) -> dict[str, HostErr
 
         openings = {(rental_of(host).cloud, rental_of(host).place): host for host in hosts}
         fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *openings})
-        fleet.state.save(fleet.deployment)  # before the first order, so that `down` looks there whatever happens
+        fleet.state.save(fleet.deployment)  # before the first order, so that `down` checks there whatever happens
         each(lambda host: _open(fleet, host), list(openings.values()))
         shut = {place: failures[host.label] for place, host in openings.items() if host.label in failures}
         for host in hosts:
@@ -228,12 +228,12 @@ def _wait(fleet: Fleet, hosts: list[Host], board: HostTable, console: Console, f
                 board.failed(fleet.deployment.host(label).target, str(failures[label]))
             return
         if waiting:
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_EVERY_S)
 
 
 def _ask(fleet: Fleet, labels: list[str], console: Console) -> Outcome:
     """Call each of these hosts, at the address that it has now."""
-    calls = Calls(fleet.deployment, console, fleet.look())
+    calls = Calls(fleet.deployment, console, fleet.refresh())
     hosts = [fleet.deployment.host(label) for label in labels]
     return calls.on_hosts(hosts, None, lambda host, news: calls.call(host, news, "status"))
 

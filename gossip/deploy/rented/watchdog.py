@@ -24,7 +24,7 @@ import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
-LOOK_EVERY_S = 5.0
+POLL_EVERY_S = 5.0
 GOODBYE_S = 15.0  # Google and Azure give 30 s from the notice on
 EARLY_S = 60.0  # nodes are told so long before the hours are over
 
@@ -79,13 +79,13 @@ def watch(settings: dict, power_off: Callable[[], object]) -> None:
         if settings["powers_off"] and (is_over or is_idle):
             power_off()
             return
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
 
 
 def power_off() -> None:
     """Ask systemd until it accepts: it refuses while it is busy, or while a program holds the machine up."""
     while subprocess.run(["systemctl", "poweroff"], check=False).returncode:
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measures the hosts of a deployment: their training steps, and the lines between them.
+"""Measures the hosts of a deployment: their training steps, and the links between them.
 
 First each host dials all others for the round trip. Then all time their steps. Then pairs of hosts send each other some
 megabytes, and no host is in two pairs at once. With many hosts that is done for a sample of the pairs.
@@ -91,7 +91,7 @@ class Measuring:
             links = {(link.sender, link.receiver): link for link in self._links(opened, dialled)}
             timed = self._time_steps([host for host in hosts if host.label in opened.answers], links, board)
             if flow_bytes:
-                self._measure_lines(opened, dialled, links, board, request)
+                self._measure_links(opened, dialled, links, board, request)
             failures = opened.failures | timed.failures
             figures = [_figures(host, timed.answers.get(host.label), failures.get(host.label)) for host in hosts]
             for host, found in zip(hosts, figures, strict=True):
@@ -198,7 +198,7 @@ class Measuring:
 
         return self._calls.on_hosts(hosts, board, work)
 
-    def _measure_lines(
+    def _measure_links(
         self,
         opened: Outcome,
         dialled: Outcome,
@@ -228,7 +228,7 @@ class Measuring:
                     links[way] = msgspec.structs.replace(links[way], bytes_per_s=found.get(rate), error=error)
 
     def _send(self, addresses: dict[str, str], request: dict[str, Any], host: Host, news: News) -> dict[str, Any]:
-        return self._calls.call(host, news, "measure line", address=addresses[host.label], **request)
+        return self._calls.call(host, news, "measure link", address=addresses[host.label], **request)
 
 
 def name_of(host: Host) -> str:

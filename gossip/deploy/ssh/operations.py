@@ -263,7 +263,7 @@ class Operations:
             data_dir=host.data or self.deployment.options.data_dir,
         )
         faults = [
-            f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a word')}"
+            f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a message')}"
             for node in answer["nodes"]
             if not (node["ticket"] or (host.queue and (node["pid"] or node["state"] == "queued")))
         ]
@@ -284,8 +284,8 @@ class Operations:
 
     def ticket(self) -> str:
         """A ticket for the running swarm. Raises GossipError."""
-        seen = self.look()
-        ticket = self._fresh_ticket(seen) or self._ticket(seen.nodes())  # a fresh one names more doors
+        seen = self.status()
+        ticket = self._fresh_ticket(seen) or self._ticket(seen.nodes())  # a fresh one names more members
         if not ticket:
             raise GossipError(f"{self.deployment.name}: no running node can be reached; see status")
         return ticket
@@ -313,7 +313,7 @@ class Operations:
 
     # -- While it runs -------------------------------------------------------------------------------
 
-    def look(self) -> Outcome:
+    def status(self) -> Outcome:
         """Ask every host for the state of its nodes."""
         return self.calls.on_hosts(
             self.deployment.hosts, None, lambda host, news: self.calls.call(host, news, "status")

@@ -80,7 +80,7 @@ def test_a_line(line: str, found: dict[str, float]) -> None:
 
 
 def test_a_loss_that_is_no_number() -> None:
-    """It is no point of a curve, but the end of a training."""
+    """It is no point of a curve, but the end of a run."""
 
     def is_not_finite(line: str) -> bool:
         return not math.isfinite(all_figures(line).get("loss", 0.0))

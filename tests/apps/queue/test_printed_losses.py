@@ -36,7 +36,7 @@ def folds_without_steps(draw: random.Random) -> Iterator[str]:
         yield from (f"loss={loss:.4f}" for loss in falling(400, draw))
 
 
-def one_count_for_three_trainings(draw: random.Random) -> Iterator[str]:
+def one_count_for_three_runs(draw: random.Random) -> Iterator[str]:
     losses = [loss for _ in range(3) for loss in falling(500, draw)]
     yield from (f"step={step} loss={loss:.4f}" for step, loss in enumerate(losses))
 
@@ -107,7 +107,7 @@ def mixed_precision(draw: random.Random) -> Iterator[str]:
 
 
 HEALTHY: list[Callable[[random.Random], Iterator[str]]] = [
-    five_folds, folds_without_steps, one_count_for_three_trainings, gan, sum_of_an_epoch, harder_data, search, episodes,
+    five_folds, folds_without_steps, one_count_for_three_runs, gan, sum_of_an_epoch, harder_data, search, episodes,
     resumed_language_model, fine_tuned, negative, reinforcement, best_so_far, mixed_precision,
 ]  # fmt: skip
 

@@ -35,7 +35,7 @@ class Played:
         return os.getpid()
 
     def states(self, *numbers: int) -> list[str]:
-        self.scheduler.look()
+        self.scheduler.poll()
         return [self.store.job(number).state for number in numbers]
 
 
@@ -197,28 +197,28 @@ def test_jobs_are_listed_quickly(played: Played) -> None:
 
 
 def test_a_long_chain_costs_little(played: Played) -> None:
-    """The scheduler looks twice a second, also where each job waits for the one before."""
+    """The scheduler polls twice a second, also where each job waits for the one before."""
     before = played.add(cores=4)
     for _ in range(300):
         before = played.add(after=[before])
     played.states(before)
     began = time.process_time()
-    assert played.scheduler.look()
+    assert played.scheduler.poll()
     assert time.process_time() - began < 1.5
 
 
 def test_a_queue_that_waits_is_left_alone(played: Played, monkeypatch: pytest.MonkeyPatch) -> None:
     """With 10,000 jobs in it the scheduler once took half a core, for days."""
-    looks: list[bool] = []
+    scans: list[bool] = []
     jobs = Store.jobs
-    monkeypatch.setattr(Store, "jobs", lambda store, is_open=False: looks.append(is_open) or jobs(store, is_open))
+    monkeypatch.setattr(Store, "jobs", lambda store, is_open=False: scans.append(is_open) or jobs(store, is_open))
     first, *_ = [played.add(cores=4) for _ in range(3)]
-    assert played.scheduler.look() and played.scheduler.look()
-    looks.clear()
-    assert played.scheduler.look() and not looks
+    assert played.scheduler.poll() and played.scheduler.poll()
+    scans.clear()
+    assert played.scheduler.poll() and not scans
     with Store(played.store.path) as other:  # another process's
         other.end(first, DONE, 0)
-    assert played.scheduler.look() and looks
+    assert played.scheduler.poll() and scans
     assert played.store.job(first + 1).state == RUNNING
 
 

@@ -12,7 +12,7 @@ from typing import IO
 from gossip.deploy.ssh.remote.files import hash_of, size_of
 from gossip.deploy.ssh.remote.folders import CHECKPOINT, Home
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 # Files of a run folder that are sent. Its keys, swarm.json, and node.log, which holds tickets, never leave the host.
 KEPT = (
@@ -95,7 +95,7 @@ def _send_file(file: IO[bytes], relative: str, have: list) -> None:
     while left:
         data = file.read(min(left, 1 << 18))
         if not data:
-            raise Refusal("changed", f"{file.name} became shorter while it was read; run the command again")
+            raise MachineError("changed", f"{file.name} became shorter while it was read; run the command again")
         sys.stdout.buffer.write(data)
         left -= len(data)
     sys.stdout.buffer.flush()

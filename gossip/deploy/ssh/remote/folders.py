@@ -13,8 +13,8 @@ from typing import IO
 from gossip.deploy.ssh.remote.files import modified_at, read_json, size_of
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
 from gossip.history import NodeHistory, RunHistory
+from gossip.process.errors import MachineError
 from gossip.process.processes import error_in, last_lines, pid_in, wait_until
-from gossip.process.refusal import Refusal
 
 JOIN_LINE = "gossip node --join "
 TAIL_BYTES = 65_536  # read from the end of a node's events, from two files if need be; contains the last status
@@ -42,14 +42,14 @@ class Home:
         """Lock the deployment, so that only one command at a time changes it.
 
         The other command may be another person's, or an earlier one that still runs after its connection was lost.
-        Raises Refusal where it takes longer than EARLIER_ATTEMPT_S.
+        Raises MachineError where it takes longer than EARLIER_ATTEMPT_S.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         with open(self.path / "lock", "w") as lock:  # noqa: PTH123
             if not _is_locked_by_us(lock):
                 say(news="waiting for an earlier attempt that still runs there")
                 if not wait_until(lambda: _is_locked_by_us(lock), EARLIER_ATTEMPT_S, Heartbeat()):
-                    raise Refusal("busy", "an earlier installation still runs there after 15 minutes")
+                    raise MachineError("busy", "an earlier installation still runs there after 15 minutes")
             yield
 
 
@@ -114,7 +114,7 @@ class NodeFolder:
         has_crashed = any(line.startswith("Traceback") for line in lines)
         return error_in(lines) or (lines[-1] if has_crashed else "")
 
-    def look(self) -> dict:
+    def status(self) -> dict:
         """The node's state and last figures, from its process and the end of its events."""
         pid, began = self.pid(), self._process().get("began", 0.0)
         history = RunHistory(self.run / "events.jsonl")

@@ -24,14 +24,14 @@ from functools import partial
 from pathlib import Path
 
 from gossip.deploy.ssh.remote.files import read_json, write
+from gossip.process.errors import MachineError
 from gossip.process.logout import words_to_outlive_the_login
 from gossip.process.processes import end_processes, pid_in, record_of, start_in_background, wait_until
-from gossip.process.refusal import Refusal
 
 FORWARDER_FILE = "forwarder.json"  # where it listens, and its process
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"
 HANDSHAKE_WITHIN_S = 10.0
-LOOK_AT_FILE_EVERY_S = 10.0  # a cluster may have several login nodes: `down` on another one removes our file
+CHECK_FILE_EVERY_S = 10.0  # a cluster may have several login nodes: `down` on another one removes our file
 CONNECTIONS_MAX = 1_024
 LISTENS_WITHIN_S = 10.0
 COPY_AT_ONCE_BYTES = 1 << 16
@@ -53,7 +53,7 @@ def start_forwarder(folder: Path, python: Path, secret: str) -> None:
     (folder / FORWARDER_FILE).unlink(missing_ok=True)
     try:
         outliving = words_to_outlive_the_login()
-    except Refusal:  # where compute nodes reach the others themselves, nobody needs it
+    except MachineError:  # where compute nodes reach the others themselves, nobody needs it
         outliving = []
     words = [*outliving, str(python), "-P", "-c", FORWARDER_CODE, str(folder)]
     process = start_in_background(words, given=password_of(secret).encode())
@@ -86,7 +86,7 @@ class Forwarder:
             record |= record_of(os.getpid())
             write(folder / FORWARDER_FILE, json.dumps(record).encode())
             while read_json(folder / FORWARDER_FILE) == record:
-                await asyncio.sleep(LOOK_AT_FILE_EVERY_S)
+                await asyncio.sleep(CHECK_FILE_EVERY_S)
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._open += 1

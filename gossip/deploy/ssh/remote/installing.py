@@ -15,18 +15,18 @@ from gossip.deploy.ssh.remote.files import file_hash, first_existing, read_json,
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.receiving import receive
 from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, say
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 # Disk space of an environment, by whether it uses the dependencies of the host's Python.
 ROOM_BYTES = {False: 450_000_000, True: 30_000_000}
 
 
 def probe(home: Home, request: dict) -> dict:
-    """Report what is installed, free space and nodes. Raises Refusal where this Python cannot make environments."""
+    """Report what is installed, free space and nodes. Raises MachineError if this Python cannot make environments."""
     for module in ("venv", "ensurepip"):
         if importlib.util.find_spec(module) is None:
             short = ".".join(map(str, sys.version_info[:2]))
-            raise Refusal(
+            raise MachineError(
                 "no venv",
                 f"its Python ({sys.executable}) has no module {module}; on Debian or Ubuntu: "
                 f"sudo apt-get install python{short}-venv; or name another Python with --python",
@@ -35,7 +35,7 @@ def probe(home: Home, request: dict) -> dict:
         "stamp": read_json(home.stamp),
         "wheels": {path.name: file_hash(path) for path in sorted(home.wheels.glob("*.whl"))},
         "free_bytes": shutil.disk_usage(first_existing(home.path)).free,
-        "nodes": [node.look() for node in home.all_nodes()],
+        "nodes": [node.status() for node in home.all_nodes()],
     }
 
 
@@ -53,7 +53,7 @@ def install(home: Home, request: dict) -> dict:
         needed = ROOM_BYTES[sees_all] * (not home.python.exists())
         free = shutil.disk_usage(home.path).free
         if free < needed:
-            raise Refusal(
+            raise MachineError(
                 "disk full",
                 f"{free // 10**6} MB free at {home.path}, an environment takes {needed // 10**6}; make room",
             )
@@ -121,7 +121,7 @@ def _install_wheels(home: Home, request: dict) -> None:
 
 
 def run(words: list, code: str, what: str, advice: str = "") -> str:
-    """Run a command to its end, with heartbeats meanwhile. Returns its output; raises Refusal with its error."""
+    """Run a command to its end, with heartbeats meanwhile. Returns its output; raises MachineError with its error."""
     process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     while True:
         try:
@@ -133,9 +133,9 @@ def run(words: list, code: str, what: str, advice: str = "") -> str:
     if process.returncode == 0:
         return text
     if "No space left on device" in text or "Disk quota exceeded" in text:
-        raise Refusal("disk full", "its disk is full; make room there and run the command again")
+        raise MachineError("disk full", "its disk is full; make room there and run the command again")
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("[notice]")] or [
         "it gave no reason"
     ]
     errors = [line for line in lines if line.startswith("ERROR: ")] or lines[-1:]
-    raise Refusal(code, f"{what}: {errors[-1].removeprefix('ERROR: ')}{advice}")
+    raise MachineError(code, f"{what}: {errors[-1].removeprefix('ERROR: ')}{advice}")

@@ -20,11 +20,11 @@ from gossip.deploy.ssh.remote.job_script import job_script
 from gossip.deploy.ssh.remote.nodes import purge
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
 from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, command_of, jobs_of, tell
+from gossip.process.errors import MachineError
 from gossip.process.processes import last_lines, wait_until
-from gossip.process.refusal import Refusal
 
 # Until the queue is asked again whether jobs have ended: doubles each time, up to the maximum. All users share it.
-LOOK_FIRST_S, LOOK_MAX_S = 0.25, 4.0
+POLL_FIRST_S, POLL_MAX_S = 0.25, 4.0
 END_WITHIN_S = 60.0  # for the queue to end jobs that it was told to cancel; a lost machine may keep one for longer
 
 
@@ -39,8 +39,8 @@ class JobFolder(NodeFolder):
         """The job's number while it runs: its process is on another machine."""
         return int(re.split(r"\D", self.job.id)[0]) if self.job and not self.job.is_waiting else 0
 
-    def look(self) -> dict:
-        found = super().look()
+    def status(self) -> dict:
+        found = super().status()
         if self.job and self.job.is_waiting:
             found |= {"state": "queued", "why": self.job.reason or "it waits for its turn"}
         return found
@@ -61,7 +61,7 @@ class QueueHome(Home):
         self.swarm_file = self.path / "jobs.json"
 
     def jobs(self) -> dict[int, BatchJob]:
-        """The jobs that wait or run now, by their nodes' numbers. Raises Refusal."""
+        """The jobs that wait or run now, by their nodes' numbers. Raises MachineError."""
         name = read_json(self.swarm_file).get("name")
         return jobs_of(self.system, name) if name else {}
 
@@ -80,7 +80,7 @@ def number_of(node: str) -> int:
 
 
 def probe_queue(home: QueueHome, request: dict) -> dict:
-    """As `probe`. Raises Refusal, before anything is installed, also where this is no login node."""
+    """As `probe`. Raises MachineError, before anything is installed, also where this is no login node."""
     command_of(home.system, SYSTEMS[home.system].submit[0])
     return probe(home, request)
 
@@ -100,7 +100,7 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
             say(news=f"submitting {len(missing)} to {SYSTEMS[home.system].title}")
             _submit(home, swarm, missing)
     names = {node["node"] for node in request["nodes"]}
-    return {"nodes": [node.look() for node in home.all_nodes() if node.name in names]}
+    return {"nodes": [node.status() for node in home.all_nodes() if node.name in names]}
 
 
 def _told(home: QueueHome, request: dict, wanted: dict[int, list]) -> dict:
@@ -124,7 +124,7 @@ def _told(home: QueueHome, request: dict, wanted: dict[int, list]) -> dict:
 
 
 def _place(words: list) -> dict:
-    """Port, shard and outside address from the words of `gossip node` that the other end has put together."""
+    """Port, shard and public address from the words of `gossip node` that the other end has put together."""
     given = dict(zip(words[1::2], words[2::2], strict=True))
     port = int(given["--listen"].rpartition(":")[2])
     return {"port": port, "shard": int(given["--shard"]), "advertise": given.get("--advertise", "")}
@@ -146,14 +146,14 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
         told: dict[tuple[str, str], int] = {}  # (id, start) -> its node's number; a job that began again is told again
         killed: dict[tuple[str, str], int] = {}
         deadline = time.monotonic() + request["goodbye_s"]
-        look_at, pause_s = 0.0, LOOK_FIRST_S
+        poll_at, pause_s = 0.0, POLL_FIRST_S
 
         def are_gone() -> bool:
-            nonlocal look_at, pause_s
-            if time.monotonic() < look_at:
+            nonlocal poll_at, pause_s
+            if time.monotonic() < poll_at:
                 return False
             jobs = home.jobs()
-            look_at, pause_s = time.monotonic() + pause_s, min(2 * pause_s, LOOK_MAX_S)
+            poll_at, pause_s = time.monotonic() + pause_s, min(2 * pause_s, POLL_MAX_S)
             waiting = [job for job in jobs.values() if job.is_waiting]
             running = {(job.id, job.began): job for job in jobs.values() if not job.is_waiting}
             tell(home.system, system.cancel, waiting)
@@ -167,7 +167,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
 
         if not wait_until(are_gone, request["goodbye_s"] + END_WITHIN_S, Heartbeat()):
             left = ", ".join(job.id for job in home.jobs().values())
-            raise Refusal("jobs left", f"its queue has not ended these jobs yet: {left}; run the same again")
+            raise MachineError("jobs left", f"its queue has not ended these jobs yet: {left}; run the same again")
         stop_forwarder(home.path)
     if request["purge"]:
         purge(home)

@@ -18,7 +18,7 @@ from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, mea
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
 from gossip.deploy.ssh.remote.receiving import restore
 from gossip.deploy.ssh.remote.replies import say
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 ACTIONS = {
     "probe": probe,
@@ -33,7 +33,7 @@ ACTIONS = {
     "measure steps": measure_steps,
     "measure listen": measure_listen,
     "measure round trips": measure_round_trips,
-    "measure line": measure_line,
+    "measure link": measure_line,
 }
 # Where the host's nodes are jobs, the request has `queue`. Then these take the place of the others, or ask the queue,
 # too; logs and run folders are read without it.
@@ -46,17 +46,17 @@ def main() -> None:
     request = json.loads(sys.stdin.buffer.readline())
     say(ready=1)  # the other end sends its files after this
     try:
-        with _as_refusals(request["root"]):
+        with _as_machine_errors(request["root"]):
             say(answer=_act(request))
-    except Refusal as refusal:
-        say(error=refusal.code, text=str(refusal))
+    except MachineError as error:
+        say(error=error.code, text=str(error))
     with contextlib.suppress(OSError):
         sys.stdout.close()
     os._exit(0)
 
 
 def _act(request: dict) -> dict:
-    """Do what is asked, and return the answer. Raises Refusal, OSError."""
+    """Do what is asked, and return the answer. Raises MachineError, OSError."""
     action, queue = request["action"], request.get("queue")
     if queue and action in QUEUE_ACTIONS:
         return QUEUE_ACTIONS[action](QueueHome(request["root"], queue), request)
@@ -64,14 +64,14 @@ def _act(request: dict) -> dict:
 
 
 @contextlib.contextmanager
-def _as_refusals(root: str) -> Iterator[None]:
-    """Turns an OSError into a Refusal, which is sent to the other end."""
+def _as_machine_errors(root: str) -> Iterator[None]:
+    """Turns an OSError into a MachineError, which is sent to the other end."""
     try:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise Refusal("disk full", f"its disk is full ({root}); make room there and go on") from error
-        raise Refusal("failed", f"{error.strerror or error}: {error.filename or root}") from error
+            raise MachineError("disk full", f"its disk is full ({root}); make room there and go on") from error
+        raise MachineError("failed", f"{error.strerror or error}: {error.filename or root}") from error
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measures this host's training steps, and its lines to the other hosts of the deployment.
+"""Measures this host's training steps, and its links to the other hosts of the deployment.
 
 Each host listens while it is measured. Whoever connects gets a random challenge, and has to answer with its HMAC under
 the token that came with the request. All that he may have then is an echo, or a limited number of bytes.
@@ -27,8 +27,8 @@ from gossip.deploy.ssh.remote.files import write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import run
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
+from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
-from gossip.process.refusal import Refusal
 
 PORTS_BEYOND = 8  # tried above the nodes' own ports, where nodes use all of those
 LISTEN_MAX_S = 3600.0  # then a listener ends, whatever the other end does
@@ -41,8 +41,9 @@ CHALLENGE_BYTES, PROOF_BYTES, WISH_BYTES = 16, 32, 4
 ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a visitor may wish for
 FLOW_BYTES = 1 << 16  # sent at once
 
-# Asks the installed gossip which addresses a node here would tell the others.
-OWN_ADDRESSES = "from gossip.net.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
+# Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
+# the module goes by its old name, which every version knows.
+OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
 
 
 def measure_steps(home: Home, request: dict) -> dict:
@@ -51,7 +52,7 @@ def measure_steps(home: Home, request: dict) -> dict:
     Where nodes train meanwhile it is one process, so as to take little from them.
     """
     _require_gossip(home)
-    training = [node.name for node in home.all_nodes() if node.pid() and node.look()["state"] != "paused"]
+    training = [node.name for node in home.all_nodes() if node.pid() and node.status()["state"] != "paused"]
     count = 1 if training else request["slots"]
     with tempfile.TemporaryDirectory(dir=home.path, prefix="measure-") as folder, ThreadPoolExecutor(count) as pool:
         for name, text in request["files"].items():
@@ -65,9 +66,11 @@ def measure_steps(home: Home, request: dict) -> dict:
         timing = [pool.submit(run, words, "not timed", "cannot time its steps") for _ in range(count)]
         try:
             plans = [_json_in(one.result()) for one in timing]
-        except Refusal as refusal:
-            if "No such option" in str(refusal):
-                raise Refusal("old gossip", "its gossip is too old to time steps; down, then up, upgrades it") from None
+        except MachineError as error:
+            if "No such option" in str(error):
+                raise MachineError(
+                    "old gossip", "its gossip is too old to time steps; down, then up, upgrades it"
+                ) from None
             raise
     return {"training": training, "plans": plans}
 
@@ -79,7 +82,7 @@ def _json_in(output: str) -> dict:
 
 def _require_gossip(home: Home) -> None:
     if not home.stamp.exists():  # an environment alone may be half made
-        raise Refusal("not installed", "gossip is not installed there yet; up does that")
+        raise MachineError("not installed", "gossip is not installed there yet; up does that")
 
 
 # -- The end that listens ----------------------------------------------------------------------------
@@ -117,7 +120,7 @@ def listener_at(first: int, slots: int) -> socket.socket:
             return listener
         except OSError:
             listener.close()
-    raise Refusal("no port", f"no port is free there from {first} on")
+    raise MachineError("no port", f"no port is free there from {first} on")
 
 
 def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> None:
@@ -255,7 +258,7 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 
 
 def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
-    """Send up to `size` random bytes, which no line can compress, until the other end says a word. Returns that."""
+    """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
     piece, left, ends_at = os.urandom(FLOW_BYTES), size, time.monotonic() + seconds + 2 * SILENCE_S
     while (left_s := ends_at - time.monotonic()) > 0:
@@ -270,7 +273,7 @@ def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
 def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
     """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
 
-    The second half of the time counts: TCP begins slowly, and some lines let a first burst pass.
+    The second half of the time counts: TCP begins slowly, and some links let a first burst pass.
     """
     connection.settimeout(SILENCE_S)
     buffer, left = bytearray(4 * FLOW_BYTES), size

@@ -30,7 +30,7 @@ def start(home: Home, request: dict) -> dict:
     waiting = [home.node(wanted["node"]) for wanted in request["nodes"]]
     say(news="compiling" if len(waiting) == 1 else f"compiling, {len(waiting)} nodes")
     wait_until(lambda: all(node.ticket() or not node.pid() for node in waiting), request["ready_within_s"], Heartbeat())
-    return {"nodes": [home.node(wanted["node"]).look() for wanted in request["nodes"]]}
+    return {"nodes": [home.node(wanted["node"]).status() for wanted in request["nodes"]]}
 
 
 def _start_node(home: Home, node: NodeFolder, words: list, ticket: str) -> None:
@@ -59,7 +59,7 @@ def _start_node(home: Home, node: NodeFolder, words: list, ticket: str) -> None:
 def stop(home: Home, request: dict) -> dict:
     """Stop all nodes: SIGTERM, then SIGKILL after goodbye_s. Unlike `gossip stop` it needs no run folder."""
     names = {pid: node.name for node in home.all_nodes() if (pid := node.pid())}
-    killed = end_processes(list(names), request["goodbye_s"], on_look=Heartbeat())
+    killed = end_processes(list(names), request["goodbye_s"], on_poll=Heartbeat())
     if request["purge"]:
         purge(home)
     return {"stopped": list(names.values()), "killed": [names[pid] for pid in killed]}
@@ -75,7 +75,7 @@ def purge(home: Home) -> None:
 
 
 def status(home: Home, request: dict) -> dict:
-    return {"nodes": [node.look() for node in home.all_nodes()]}
+    return {"nodes": [node.status() for node in home.all_nodes()]}
 
 
 def ticket(home: Home, request: dict) -> dict:

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from gossip.deploy.ssh.remote.folders import Home
-from gossip.process.refusal import Refusal
+from gossip.process.errors import MachineError
 
 
 def receive(folder: Path, files: list) -> None:
@@ -20,12 +20,12 @@ def receive(folder: Path, files: list) -> None:
             while left:
                 data = sys.stdin.buffer.read(min(left, 1 << 18))
                 if not data:
-                    raise Refusal("cut off", f"the copy of {name} was cut off; run the command again")
+                    raise MachineError("cut off", f"the copy of {name} was cut off; run the command again")
                 file.write(data)
                 digest.update(data)
                 left -= len(data)
         if digest.hexdigest() != sha256:
-            raise Refusal("damaged", f"the copy of {name} is not what was sent; run it again")
+            raise MachineError("damaged", f"the copy of {name} is not what was sent; run it again")
         part.replace(path)
 
 
