@@ -2,7 +2,7 @@
 
 The node decides, and the engine does I/O through its ports: clock, transport, workers, event log. It parses what peers
 sent, once, and turns each effect into one call on a port. A PeerError ends here as a named event; an InvariantError
-goes on to the caller.
+goes on to the caller. Messages of unknown kinds end here too, and those to and from older nodes are translated.
 """
 
 from __future__ import annotations
@@ -16,12 +16,25 @@ from gossip.net.ledger import Ledger, frame_bytes, message_bytes
 from gossip.observe import Observer
 from gossip.protocol.interface import chunk_events as chunks
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import Command, Message, PayloadKind, Refusal, SwarmKey, Thanks
+from gossip.protocol.interface.compatibility import for_older, from_older_loop
+from gossip.protocol.interface.messages import (
+    Command,
+    Feature,
+    Message,
+    PayloadKind,
+    Refusal,
+    SwarmKey,
+    Thanks,
+    Unknown,
+)
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, PeerCutOff, WireEvent
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import Checks
 
 OF_THE_MODEL = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
+# A peer may send so much of unknown kinds per second, each message counted with at least UNKNOWN_BYTES_MIN. More counts
+# as useless: otherwise an unknown kind would be a way to flood a node without being cut off.
+UNKNOWN_BYTES_PER_S, UNKNOWN_BYTES_MIN = 8 << 20, 32 << 10
 
 
 class Clock(Protocol):
@@ -45,7 +58,7 @@ class Workers(Protocol):
     def submit(self, effect: ev.Effect) -> None: ...
 
 
-def _is_no_use(effect: ev.Effect) -> bool:
+def _is_useless(effect: ev.Effect) -> bool:
     """Is this what the core does about a payload that it refuses or ignores?"""
     return isinstance(effect, ev.Emit) or (isinstance(effect, ev.Send) and isinstance(effect.message, Refusal))
 
@@ -90,6 +103,7 @@ class Engine:
         self._on_useless = on_useless
         self._encode, self._decode = encode, decode
         self._checks = Checks()
+        self._unknown: dict[bytes, tuple[int, int]] = {}  # by linked peer: a second, and its bytes of unknown kinds
         self._deadline: float | None = None  # the node's next deadline; None after an input, which may have moved it
         on_trainer: Callable[[Any], None] = workers.submit
         self._execute: dict[type, Callable[[Any], None]] = {
@@ -142,6 +156,7 @@ class Engine:
         else:
             if isinstance(event, LinkDown):
                 self._checks.forget(event.peer)
+                self._unknown.pop(event.peer, None)
             self.handle(event)
 
     def tick_if_due(self) -> None:
@@ -172,23 +187,46 @@ class Engine:
             self._observe("message_refused", {"peer": peer.hex()[:8], "code": error.code, "why": str(error)})
             self._on_useless(peer, error.code, message_bytes(frames))
             return
+        if event is None:
+            self._on_unknown(peer, message_bytes(frames))
+            return
         self._deadline = None
         effects = self.node.handle(event, self._clock.now())
-        if isinstance(event, ev.PayloadReceived) and all(map(_is_no_use, effects)):
+        if isinstance(event, ev.PayloadReceived) and all(map(_is_useless, effects)):
             self._on_useless(peer, "UNWANTED", message_bytes(frames))
         self._do(effects)
 
-    def _parsed(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input:
+    def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
+        """Ignore a message of a later version. Only the first one on a link is logged."""
+        if peer not in self._unknown:
+            self._observe("message_ignored", {"peer": peer.hex()[:8], "why": "this version does not know its kind"})
+        second = int(self._clock.now())
+        counted_in, counted = self._unknown.get(peer, (second, 0))
+        total = max(wire_bytes, UNKNOWN_BYTES_MIN) + (counted if counted_in == second else 0)
+        self._unknown[peer] = second, total
+        if total > UNKNOWN_BYTES_PER_S:
+            self._on_useless(peer, "UNKNOWN_KIND", wire_bytes)
+
+    def _is_older(self, peer: bytes) -> bool:
+        return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)
+
+    def _parsed(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
+        """None for an unknown kind. Raises PeerError."""
         match frames:
             case (frame,):
                 message = self._decode(frame)
+                if isinstance(message, Unknown):
+                    return None
+                if self.node.settings.has_own_optimizer and self._is_older(peer):
+                    message = from_older_loop(message)
                 if isinstance(message, Command):
                     self._check(peer, message, self.node.commands.is_news(message))
                 if isinstance(message, SwarmKey):
                     self._check(peer, message.as_command(), self.node.keys.is_news(message))
                 return ev.MessageReceived(peer, message)
-            case (header, body):
-                return ev.PayloadReceived(peer, wire.decode_header(header, self._hash_for(header[1:2])), body)
+            case (head, body):
+                header = wire.decode_header(head, self._hash_for(head[1:2]))
+                return None if header.kind == PayloadKind.UNKNOWN else ev.PayloadReceived(peer, header, body)
         raise PeerError("DECODE_FAILED", f"message of {len(frames)} frames, expected 1 or 2")
 
     def _check(self, peer: bytes, command: Command, is_news: bool) -> None:
@@ -202,7 +240,8 @@ class Engine:
             raise PeerError("BAD_SIGNATURE", f"{what}: not signed by this swarm's owner for this swarm")
 
     def _send(self, effect: ev.Send) -> None:
-        frame, kind = self._encode(effect.message), wire.kind_of_message(effect.message)
+        message = for_older(effect.message) if self._is_older(effect.peer) else effect.message
+        frame, kind = self._encode(message), wire.kind_of_message(message)
         if self._transport.send(effect.peer, (frame,), kind):
             self._ledger.record_sent_to(effect.peer, kind, frame_bytes(len(frame)))
         else:

@@ -128,9 +128,10 @@ def test_what_led_to_nothing_is_counted_against_its_sender() -> None:
 
     send(msg.PayloadKind.OFFER)
     assert [(peer, code) for peer, code, _ in bench.useless] == [(PEER, "DECODE_FAILED")]
-    for kind in msg.PayloadKind:  # the same offer again, too
+    known = [kind for kind in msg.PayloadKind if kind != msg.PayloadKind.UNKNOWN]
+    for kind in known:  # the same offer again, too
         send(kind)
-    assert [code for _, code, _ in bench.useless[1:]] == ["UNWANTED"] * len(msg.PayloadKind)
+    assert [code for _, code, _ in bench.useless[1:]] == ["UNWANTED"] * len(known)
     assert all(wire_bytes > 1_000 for _, _, wire_bytes in bench.useless[1:])
 
 

@@ -85,6 +85,12 @@ def read_person() -> Person | None:
     return person
 
 
+def chosen_name(node_name: str = "") -> str:
+    """The name that a node tells its peers: its person's, else its own unless that is the default. Raises SpecError."""
+    person = read_person()
+    return (person and person.name) or (node_name if node_name != "node" and is_name(node_name) else "")
+
+
 class NodeNumber:
     """One of a person's nodes in a swarm. Its number is taken while the node runs, and while its run folder exists."""
 

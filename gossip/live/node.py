@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gossip.data.download import DOWNLOADED
 from gossip.errors import GossipError, SpecError
+from gossip.identity.person import chosen_name
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop, ticket_of
 from gossip.live.node_data import ChunkedData, GivenData, OwnData, WholeData, open_data
@@ -100,7 +101,12 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             keys = new.pair
         machine = machine_of(options, experiment, joins=past is None and ticket is not None)
         transport = ZmqTransport(
-            keys, ledger, advertise=machine.announced, kind_of=wire.kind_of_frames, detour=options.detour
+            keys,
+            ledger,
+            advertise=machine.announced,
+            kind_of=wire.kind_of_frames,
+            detour=options.detour,
+            name=chosen_name(options.name),
         )
         try:
             if options.follow:

@@ -15,6 +15,7 @@ from typing import Any
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
+from gossip.identity.person import chosen_name
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Addresses, Past, keep_keys
@@ -163,7 +164,9 @@ class BackgroundNode:
 
     def _run(self) -> None:
         ledger, main, events, wishes, machine = Ledger(), None, None, self._wishes, self._experiment.node
-        transport = ZmqTransport(self._keys, ledger, advertise=machine.announced, kind_of=wire.kind_of_frames)
+        transport = ZmqTransport(
+            self._keys, ledger, advertise=machine.announced, kind_of=wire.kind_of_frames, name=chosen_name()
+        )
         try:
             listen(transport, self._endpoint(), was_here=wishes.past is not None)
             self._wake, self.key = transport.wake, transport.key

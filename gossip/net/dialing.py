@@ -19,7 +19,7 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.name_lookup import host_of
-from gossip.net.security import MEMBER_PERMIT_S, KeyPair, Refusal, Welcome, parse_reply
+from gossip.net.security import MEMBER_PERMIT_S, KeyPair, Refusal, Welcome, parse_reply, routing_id_with
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
@@ -30,6 +30,7 @@ from gossip.net.sockets import (
     open_monitored,
     queue,
 )
+from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     AddressTried,
@@ -79,8 +80,15 @@ class _Attempts:
     """
 
     def __init__(
-        self, context: zmq.Context, poller: zmq.Poller, keys: KeyPair, peer: bytes, detour: Detour | None = None
+        self,
+        context: zmq.Context,
+        poller: zmq.Poller,
+        keys: KeyPair,
+        peer: bytes,
+        detour: Detour | None = None,
+        greeting: Greeting | None = None,
     ) -> None:
+        self._greeting = greeting
         self._context, self._poller, self._keys, self._peer, self._detour = context, poller, keys, peer, detour
         self._untried: list[tuple[str, Detour | None]] = []
         self.share = 1.0  # of the dial's time: what each IP address gets
@@ -123,6 +131,8 @@ class _Attempts:
 
     def _use(self, socket: zmq.Socket, monitor: zmq.Socket) -> None:
         socket.curve_serverkey = z85.encode(self._peer)
+        if self._greeting is not None:
+            socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._greeting))
         self.socket, self.monitor = socket, monitor
         self._poller.register(socket, zmq.POLLIN)
         self._poller.register(monitor, zmq.POLLIN)
@@ -195,6 +205,7 @@ class DialedLink:
         intake: Intake,
         now: float,
         *,
+        greeting: Greeting,
         is_member: bool = True,
         connect_s: float = DIAL_PATIENCE_S,
         detour: Detour | None = None,
@@ -215,11 +226,12 @@ class DialedLink:
         self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
         self._numbers: Future[list[str]] | None = numbers  # None once we connect
         self._hello = hello
+        self._opening_bytes = len(routing_id_with(greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._intake = intake
         self._meter: LinkMeter | None = None
         self._inflow = tcp.Inflow(None, now)
-        self._attempts = _Attempts(context, poller, keys, peer, detour)
+        self._attempts = _Attempts(context, poller, keys, peer, detour, greeting)
         if numbers.done() and not numbers.exception():
             try:
                 self._begin(numbers.result(), now)
@@ -248,7 +260,7 @@ class DialedLink:
         events = list(monitor_events(self.monitor))
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
             self._meter = LinkMeter(self._intake.ledger, dialed=True, now=now)
-            self._intake.ledger.record("sent", "handshake", message_bytes([self._hello]))
+            self._intake.ledger.record("sent", "handshake", self._opening_bytes)
         for message in messages(self.socket):
             self._inflow.on_message()
             yield self._intake.receive(self.peer, message) if self.is_up else self._on_reply(message)
@@ -319,7 +331,7 @@ class DialedLink:
         if isinstance(reply, Refusal):
             return self._fail(reply.code, self._reason(reply))
         self.is_up, self.welcome = True, reply
-        return LinkUp(self.peer, dialed=True, address=self.address)
+        return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting)
 
     def _reason(self, refusal: Refusal) -> str:
         """Why we were refused, for a person.

@@ -24,7 +24,7 @@ from zmq.utils import z85
 from gossip.errors import NetworkError
 from gossip.net import packet_filter, tcp
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, HelloVerifier, KeyPair, Refusal, encode_refusal, encode_welcome
+from gossip.net.security import Admitted, HelloVerifier, KeyPair, Refusal, encode_refusal, encode_welcome, greeting_in
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
@@ -35,6 +35,7 @@ from gossip.net.sockets import (
     open_monitored,
     queue,
 )
+from gossip.protocol.interface.messages import NO_GREETING, Greeting
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkRefused, LinkUp, WireEvent
 from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 
@@ -69,10 +70,10 @@ class _Accepted:
 class Listener:
     """One listening socket and its connections. Raises NetworkError if it cannot listen."""
 
-    def __init__(self, context: zmq.Context, keys: KeyPair, endpoint: str, intake: Intake) -> None:
+    def __init__(self, context: zmq.Context, keys: KeyPair, endpoint: str, intake: Intake, greeting: Greeting) -> None:
         if not is_endpoint(endpoint):
             raise NetworkError(f"cannot listen at {endpoint!r}: expected {ENDPOINT_EXPECTED}")
-        self._intake = intake
+        self._intake, self._greeting = intake, greeting
         self._verifier: HelloVerifier | None = None
         self._spec = b""
         self._banned: dict[bytes, None] = {}
@@ -214,7 +215,8 @@ class Listener:
         link.inflow.on_message()
         link.meter = LinkMeter(self._intake.ledger, dialed=False, now=now)
         self._by_routing_id[message.routing_id] = link
-        self._intake.ledger.record("received", "handshake", message.wire_bytes)
+        sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up
+        self._intake.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._verify(message, peer)
         if isinstance(verdict, Admitted):
             yield from self._welcome(link, verdict, now)
@@ -242,7 +244,9 @@ class Listener:
 
     def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:
         """Send the welcome. The link replaces an older one of the same key: that node or its network has restarted."""
-        if not self._reply(link, encode_welcome(verdict.swarm_key, self._spec if verdict.wants_spec else b"")):
+        theirs = greeting_in(link.routing_id)
+        ours = None if theirs is NO_GREETING else self._greeting
+        if not self._reply(link, encode_welcome(verdict.swarm_key, self._spec if verdict.wants_spec else b"", ours)):
             return
         older = self._up.get(link.peer)
         if older is not None:
@@ -250,7 +254,7 @@ class Listener:
             yield LinkDown(link.peer, REPLACED)
         link.is_up, link.cut_at = True, None
         self._up[link.peer] = link
-        yield LinkUp(link.peer, dialed=False, address=verdict.address)
+        yield LinkUp(link.peer, dialed=False, address=verdict.address, greeting=theirs)
 
     def _reply(self, link: _Accepted, frame: bytes) -> bool:
         try:

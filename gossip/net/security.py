@@ -7,11 +7,16 @@ members and newcomers are verified in the same way. Nobody can join with an expi
 before stay members. The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit
 made with an earlier one admits only members that were away then.
 
+Both ends also send a greeting. Version 0.3.0 and older refuse a longer hello and a longer welcome, but accept any
+ZeroMQ routing id. So the dialer's greeting is in its routing id, which CURVE encrypts, and the listener puts its own
+into the welcome only if it has found one there. Later versions may append to the hello and to the greeting.
+
 Knows bytes and keys, no sockets. These frames are parsed here and nowhere else.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import hmac
 import secrets
@@ -27,12 +32,14 @@ from zmq.utils import z85
 from gossip.errors import NetworkError, PeerError
 from gossip.identity.key_files import create_secret, read_secret
 from gossip.net.tcp import checked_addresses
+from gossip.net.wire import decode_greeting, encode_greeting
+from gossip.protocol.interface.messages import NO_GREETING, Greeting
 from gossip.protocol.run_state.swarm_keys import EarlierKey
 
 KEY_BYTES = 32
 NO_SPEC = bytes(8)  # "I have no spec yet, send it"
 HELLO_BYTES_MAX = 256
-REPLY_BYTES_MAX = 65_536
+REPLY_BYTES_MAX = 65_536 + 256  # the second part is for a greeting
 PROTOCOL_VERSION = 1
 
 # A permit that a member makes for itself is valid for ten minutes, so a member whose clock is that far behind still
@@ -44,7 +51,8 @@ CLOCK_SKEW_S = 60
 _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-_WELCOMED, _REFUSED = b"\x01", b"\x00"
+_REFUSED, _WELCOMED, _GREETED = b"\x00", b"\x01", b"\x02"  # _GREETED: a welcome that begins with a greeting
+_UNIQUE_BYTES = 8  # random ones in a routing id: a listener ignores a second connection with the same id
 
 # Of a permit made with another key: the swarm's own may have changed on one of the two sides.
 OTHER_KEY_CODES = ("BAD_TICKET", "TICKET_REVOKED")
@@ -186,19 +194,32 @@ def make_hello(permit: Permit, own: bytes, peer: bytes, spec: bytes, address: st
 
 
 def parse_hello(frame: bytes) -> Hello:
-    """Raises PeerError, BAD_VERSION or BAD_HELLO."""
+    """Bytes after the address are ignored. Raises PeerError, BAD_VERSION or BAD_HELLO."""
     _check_prefix(frame, HELLO_BYTES_MAX, "BAD_HELLO")
     start = _PREFIX.size + _HELLO.size
     if len(frame) < start:
         raise PeerError("BAD_HELLO", f"{len(frame)} bytes, expected at least {start}")
     permit_id, expiry, mac, spec, length = _HELLO.unpack_from(frame, _PREFIX.size)
-    if len(frame) != start + length:
-        raise PeerError("BAD_HELLO", "its length is not what it says")
+    if len(frame) < start + length:
+        raise PeerError("BAD_HELLO", "it is shorter than it says")
     try:
-        address = checked_addresses(frame[start:].decode("ascii")) if length else ""
+        address = checked_addresses(frame[start : start + length].decode("ascii")) if length else ""
     except (UnicodeDecodeError, NetworkError) as error:
         raise PeerError("BAD_HELLO", "the address is not HOST:PORT") from error
     return Hello(permit_id, expiry, mac, spec, address)
+
+
+def routing_id_with(greeting: Greeting) -> bytes:
+    """A new routing id for a socket that dials; ZeroMQ allows 255 bytes."""
+    return _MAGIC + secrets.token_bytes(_UNIQUE_BYTES) + encode_greeting(greeting)
+
+
+def greeting_in(routing_id: bytes) -> Greeting:
+    """The greeting in a dialer's routing id; NO_GREETING if there is none that can be read."""
+    if routing_id.startswith(_MAGIC):
+        with contextlib.suppress(PeerError):
+            return decode_greeting(routing_id[len(_MAGIC) + _UNIQUE_BYTES :])
+    return NO_GREETING
 
 
 def _check_prefix(frame: bytes, bytes_max: int, code: str) -> None:
@@ -221,6 +242,7 @@ class Welcome:
     seed: bytes
     swarm_key: bytes = field(repr=False)
     spec: bytes
+    greeting: Greeting = NO_GREETING
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,8 +330,13 @@ class HelloVerifier:
         return Refusal("BAD_TICKET", f"this ticket is not one of this swarm's{or_old}; ask a member for a new one")
 
 
-def encode_welcome(swarm_key: bytes, spec: bytes) -> bytes:
-    return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + _WELCOMED + swarm_key + spec
+def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
+    """greeting: None for a peer that has sent none, and could not read ours."""
+    head = _WELCOMED
+    if greeting is not None:
+        encoded = encode_greeting(greeting)
+        head = _GREETED + bytes([len(encoded)]) + encoded
+    return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + head + swarm_key + spec
 
 
 def encode_refusal(refusal: Refusal) -> bytes:
@@ -322,10 +349,15 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | Refusal:
     if is_refusal:
         return _parse_refusal(frame[6:])
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
-    body = frame[_PREFIX.size :]
-    if body[:1] != _WELCOMED or len(body) < 1 + KEY_BYTES:
+    kind, body = frame[_PREFIX.size : _PREFIX.size + 1], frame[_PREFIX.size + 1 :]
+    start = 1 + body[0] if kind == _GREETED and body else 0  # of the swarm's key
+    if kind not in (_WELCOMED, _GREETED) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")
-    return Welcome(peer, body[1 : 1 + KEY_BYTES], body[1 + KEY_BYTES :])
+    try:
+        greeting = decode_greeting(body[1:start]) if start else NO_GREETING
+    except PeerError as error:
+        raise PeerError("BAD_WELCOME", "its greeting cannot be read") from error
+    return Welcome(peer, body[start : start + KEY_BYTES], body[start + KEY_BYTES :], greeting)
 
 
 def _parse_refusal(text: bytes) -> Refusal:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import zmq
 
+from gossip import __version__
 from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.dialing import Detour, DialedLink, Trial
@@ -37,6 +38,7 @@ from gossip.net.security import (
     spec_hash,
 )
 from gossip.net.sockets import Intake
+from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     AddressChanged,
@@ -77,12 +79,14 @@ class ZmqTransport:
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
+        name: str = "",
     ) -> None:
         """advertise: replaces the address listened on, also by "none". kind_of: names received frames in the ledger.
 
-        detour: leads to whom we cannot reach directly.
+        detour: another way to peers that we cannot reach directly. name: told to every peer; it must pass `is_name`.
         """
         self.key = keys.public
+        self._greeting = Greeting(version=__version__, name=name)
         advertise = typed_addresses(advertise)
         self.address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._says_where_it_listens = not advertise
@@ -136,7 +140,7 @@ class ZmqTransport:
 
     def listen(self, endpoint: str) -> None:
         """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
-        listener = Listener(self._context, self._keys, endpoint, self._intake)
+        listener = Listener(self._context, self._keys, endpoint, self._intake, self._greeting)
         self._listener = listener
         if self._says_where_it_listens:
             self.address = self._address_of(listener)
@@ -176,6 +180,7 @@ class ZmqTransport:
                 hello,
                 self._intake,
                 self._clock(),
+                greeting=self._greeting,
                 is_member=self._keys_of_swarm is not None,
                 connect_s=connect_s,
                 detour=self._detour,

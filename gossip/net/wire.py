@@ -3,6 +3,9 @@
 A control message is one msgpack frame `[version, kind, field, ...]`. A payload is a packed header and a body, which
 codec/ decodes. Nothing here allocates more than the frame's own size times a small constant, because msgpack is given
 limits before it runs: without them, a 10 MB frame of empty arrays costs 751 MB.
+
+Fields after the known ones are ignored, and an unknown kind is decoded as `Unknown` or `PayloadKind.UNKNOWN`, so
+callers need no code for either. protocol/interface/compatibility.py says how to add them.
 """
 
 from __future__ import annotations
@@ -17,8 +20,18 @@ import msgspec
 
 from gossip.errors import PeerError
 from gossip.protocol.interface import messages
-from gossip.protocol.interface.messages import CONTROL_BYTES_MAX, VERSION, Header, Message, PayloadKind
+from gossip.protocol.interface.compatibility import FIELDS_OF_0_3
+from gossip.protocol.interface.messages import (
+    CONTROL_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    VERSION,
+    Greeting,
+    Header,
+    Message,
+    PayloadKind,
+)
 
+# A kind's number is its position here, so new ones go at the end.
 _KINDS: tuple[type[Message], ...] = (
     messages.Ping,
     messages.PingRequest,
@@ -40,14 +53,24 @@ _KINDS: tuple[type[Message], ...] = (
     messages.SwarmKey,
     messages.ThanksRequest,
     messages.Thanks,
+    messages.GreetingsRequest,
+    messages.Greetings,
 )
 _ABOUT_DATA = (messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest)
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
 _FIELDS = {
-    kind: tuple(f.name for f in dataclasses.fields(kind) if f.init)
-    for kind in (*_KINDS, messages.Update, messages.Status)
+    kind: {field.name: field.default for field in dataclasses.fields(kind) if field.init}
+    for kind in (*_KINDS, messages.Update, messages.Status, Greeting)
 }
-_LAST_FIELDS = (0, (), False)  # of a status, which are left out where they say nothing
+# Fields that are always sent. Later ones are left out where they have their defaults, so that older nodes can read the
+# message. A status had 15 fields in version 0.1.0.
+_REQUIRED = {
+    kind: FIELDS_OF_0_3.get(kind, sum(default is dataclasses.MISSING for default in defaults.values()))
+    for kind, defaults in _FIELDS.items()
+} | {messages.Status: 15, Greeting: 3}
+_DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
+_PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
+_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # with a number that answers no request
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")
 
@@ -56,15 +79,22 @@ def encode_message(message: Message) -> bytes:
     """`message` as one control frame. Its limits were checked when it was made."""
     values = [VERSION, _NUMBER_OF[type(message)], *_values(message)]
     updates = getattr(message, "updates", None)
-    if updates is None:
+    if not updates:
         return msgpack.packb(values)
-    values[-1] = ()  # `updates` is the last field of every message; packed empty, it is one byte, which is replaced
-    parts = [update.packed or _packed(update) for update in updates]
-    return b"".join([msgpack.packb(values)[:-1], _PACKER.pack_array_header(len(parts)), *parts])
+    parts = [_PACKER.pack_array_header(len(values))]
+    for value in values:
+        if value is updates:
+            parts += [_PACKER.pack_array_header(len(updates)), *[each.packed or _packed(each) for each in updates]]
+        else:
+            parts.append(_PACKER.pack(value))
+    return b"".join(parts)
 
 
 def decode_message(frame: bytes) -> Message:
-    """The message in a control frame. Raises PeerError (BAD_VERSION, TOO_LARGE, DECODE_FAILED)."""
+    """The message in a control frame; `Unknown` for a later version's kind.
+
+    Raises PeerError (BAD_VERSION, TOO_LARGE, DECODE_FAILED).
+    """
     if len(frame) > CONTROL_BYTES_MAX:
         raise PeerError("TOO_LARGE", f"control frame of {len(frame)} bytes, at most {CONTROL_BYTES_MAX}")
     try:
@@ -79,7 +109,9 @@ def decode_message(frame: bytes) -> Message:
         version, number, *fields = values
         if version != VERSION:
             raise PeerError("BAD_VERSION", f"wire version {version!r:.20}, this node speaks {VERSION}")
-        return _build(_KINDS[_index(number)], fields)
+        if type(number) is not int or number < 0:
+            raise ValueError(f"{number!r:.20} is not a kind of message")
+        return _build(_KINDS[number], fields) if number < len(_KINDS) else messages.Unknown()
     except PeerError:
         raise
     except (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError) as error:
@@ -95,18 +127,38 @@ def encode_header(header: Header, spec_hash: bytes) -> bytes:
 
 
 def decode_header(frame: bytes, spec_hash: bytes) -> Header:
-    """A payload's header. Raises PeerError (BAD_VERSION, BAD_SPEC, DECODE_FAILED)."""
-    if len(frame) != _HEADER.size:
-        raise PeerError("DECODE_FAILED", f"payload header of {len(frame)} bytes, expected {_HEADER.size}")
-    version, kind, peer_hash, incarnation, number, step, sent_at, lag = _HEADER.unpack(frame)
+    """A payload's header; for a later version's kind, one of kind UNKNOWN.
+
+    Raises PeerError (BAD_VERSION, BAD_SPEC, DECODE_FAILED).
+    """
+    if not _HEADER.size <= len(frame) <= HEADER_BYTES_MAX:
+        raise PeerError(
+            "DECODE_FAILED", f"payload header of {len(frame)} bytes, expected {_HEADER.size} to {HEADER_BYTES_MAX}"
+        )
+    version, kind, peer_hash, incarnation, number, step, sent_at, lag = _HEADER.unpack_from(frame)
     if version != VERSION:
         raise PeerError("BAD_VERSION", f"wire version {version!r:.20}, this node speaks {VERSION}")
+    if kind not in _PAYLOAD_KINDS:
+        return _UNKNOWN_HEADER
     if peer_hash != spec_hash:
         raise PeerError("BAD_SPEC", f"payload of experiment {peer_hash.hex()}, this node runs {spec_hash.hex()}")
     try:
         return Header(PayloadKind(kind), incarnation, number, step, sent_at, lag)
     except ValueError as error:
         raise PeerError("DECODE_FAILED", f"payload header: {error}") from error
+
+
+def encode_greeting(greeting: Greeting) -> bytes:
+    """At most 189 bytes."""
+    return msgpack.packb(_values(greeting))
+
+
+def decode_greeting(data: bytes) -> Greeting:
+    """Raises PeerError (DECODE_FAILED)."""
+    try:
+        return msgspec.convert(_named(Greeting, _list(msgpack.unpackb(data))), Greeting, strict=True)
+    except (ValueError, TypeError, msgspec.ValidationError, msgpack.exceptions.UnpackException) as error:
+        raise PeerError("DECODE_FAILED", f"greeting: {error!s:.200}") from error
 
 
 def kind_of_message(message: Message) -> str:
@@ -133,28 +185,28 @@ _PAYLOADS = {bytes([kind]): kind_of_payload(kind) for kind in PayloadKind}
 
 def _packed(update: messages.Update) -> bytes:
     """One update as msgpack, kept in the update itself: most are sent many times."""
-    *others, status = _values(update)
-    values = _values(status)
-    if not (status.scores or status.has_last_scores):  # the last fields are left out where they say nothing
-        values = values[: -2 if status.speed else -3]
-    data: bytes = msgpack.packb([*others, values])
+    status = _values(update.status)
+    if len(status) == 17:  # version 0.3.0 sends `scores` and `has_last_scores` together
+        status.append(False)
+    data: bytes = msgpack.packb([status if value is update.status else value for value in _values(update)])
     object.__setattr__(update, "packed", data)  # the dataclass is frozen; its value does not change
     return data
 
 
 def _values(item: Any) -> list[Any]:
-    return [getattr(item, name) for name in _FIELDS[type(item)]]
-
-
-def _index(number: Any) -> int:
-    if type(number) is not int or not 0 <= number < len(_KINDS):
-        raise ValueError(f"unknown message kind {number!r:.20}")
-    return number
+    """The fields in their order, without optional ones at the end that have their defaults."""
+    kind = type(item)
+    values, defaults = [getattr(item, name) for name in _FIELDS[kind]], _DEFAULTS[kind]
+    while len(values) > _REQUIRED[kind] and values[-1] == defaults[len(values) - 1]:
+        values.pop()
+    return values
 
 
 def _build(kind: type[Message], values: Sequence[Any]) -> Message:
     """Fields in their order -> the dataclass, with msgspec checking every type."""
     named = _named(kind, values)
+    if kind is messages.Refusal and type(named["kind"]) is int and named["kind"] not in _PAYLOAD_KINDS:
+        return messages.Unknown()
     if "updates" in named:
         named["updates"] = [_update(update) for update in _list(named["updates"])]
     return msgspec.convert(named, kind, builtin_types=(bytes,), strict=True)
@@ -162,17 +214,15 @@ def _build(kind: type[Message], values: Sequence[Any]) -> Message:
 
 def _update(values: Any) -> dict[str, Any]:
     named = _named(messages.Update, _list(values))
-    status = _list(named["status"])
-    missing = len(_FIELDS[messages.Status]) - len(status)
-    named["status"] = _named(messages.Status, [*status, *_LAST_FIELDS[-missing:]] if 0 < missing < 4 else status)
+    named["status"] = _named(messages.Status, _list(named["status"]))
     return named
 
 
 def _named(kind: type, values: Sequence[Any]) -> dict[str, Any]:
-    names = _FIELDS[kind]
-    if len(values) != len(names):
-        raise ValueError(f"{kind.__name__} has {len(values)} fields, expected {len(names)}")
-    return dict(zip(names, values, strict=True))
+    """The values by the names of their fields. Values after the last known field are dropped."""
+    if len(values) < _REQUIRED[kind]:
+        raise ValueError(f"{kind.__name__} has {len(values)} fields, expected at least {_REQUIRED[kind]}")
+    return dict(zip(_FIELDS[kind], values, strict=False))
 
 
 def _list(value: Any) -> list[Any]:

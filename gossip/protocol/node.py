@@ -27,6 +27,7 @@ from gossip.protocol.interface.chunk_events import ChunkChecked, PieceRead
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried, LinkDown, LinkRefused, LinkUp, ShutOut
 from gossip.protocol.lifecycle import Lifecycle
+from gossip.protocol.members.greetings import PeerGreetings
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.donating import Donor
 from gossip.protocol.newcomers.joining import Joiner
@@ -51,9 +52,9 @@ class Node:
         self._rng = rng
         self.handled = 0  # inputs so far
         self.membership = Membership(settings.key, settings.address, rng, settings.incarnation)
-        self._told_optimizer = msg.SECOND_MOMENTS if settings.has_own_optimizer and settings.has_second_moments else 0
-        if self._told_optimizer:
-            self.membership.set_status(speed=self._told_optimizer)
+        if settings.has_own_optimizer and settings.has_second_moments:
+            self.membership.set_status(has_second_moments=True)
+        self.greetings = PeerGreetings(self.membership)
         self.links = Links(self.membership, rng)
         self.partners = Partners(self.membership, rng)
         self.exchanges = Exchanges(settings.incarnation, rng.getrandbits(31), settings.bits, settings.key)
@@ -171,6 +172,7 @@ class Node:
     def _on_link_up(self, event: LinkUp, now: float) -> list[ev.Effect]:
         if ban := self.commands.ban_of(event.peer):  # it was away when it was banned: let it know
             return [ev.Send(event.peer, ban), ShutOut(event.peer)]
+        self.greetings.on_link_up(event.peer, event.greeting)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
             effects += self.donor.point_elsewhere(event.peer)
@@ -191,6 +193,7 @@ class Node:
         effects += self.membership.on_link_closed(event.peer)
         effects += self.links.on_link_down(event.peer, now, event.reason)
         effects += self.exchanges.on_link_down(event.peer)
+        self.greetings.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
         self.keys.on_link_down(event.peer)
         self.donor.on_link_down(event.peer)
@@ -251,6 +254,8 @@ class Node:
             case msg.WorkRequest() as request:
                 step_s, is_busy = self.life.done.step_s, self.pacing.is_line_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
+            case msg.GreetingsRequest():
+                return [ev.Send(peer, self.greetings.listed(self.vouching.heard))]
             case msg.ThanksRequest():
                 return self.vouching.on_request(peer, now)
             case msg.Thanks() as thanks:
@@ -357,7 +362,7 @@ class Node:
         if not self.settings.has_own_optimizer:
             return True
         member = self.membership.members.get(peer)
-        return member is not None and member.status.speed == self._told_optimizer
+        return member is not None and member.status.has_second_moments == self.settings.has_second_moments
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)

@@ -101,11 +101,27 @@ def test_the_largest_members_reply_fits_a_control_frame() -> None:
     """With the longest addresses and the largest counts there are."""
     big = msg.COUNT_MAX
     status = msg.Status(
-        big, msg.Phase.DONE, big, big, 1e11, 1e300, 0.5, 2**16 - 1, big, big, big, 1e11, True, 2**32 - 1, big
+        big,
+        msg.Phase.DONE,
+        big,
+        big,
+        1e11,
+        1e300,
+        0.5,
+        2**16 - 1,
+        big,
+        big,
+        big,
+        1e11,
+        True,
+        2**32 - 1,
+        big,
+        63,
+        has_second_moments=True,
     )
     update = msg.Update(b"k" * 32, "h" * msg.ADDRESS_CHARS_MAX, 2**32 - 1, msg.State.LEFT, status)
     frame = wire.encode_message(msg.Members((update,) * msg.MEMBERS_MAX))
-    assert len(frame) == 62_950 <= wire.CONTROL_BYTES_MAX
+    assert len(frame) == 64_294 <= wire.CONTROL_BYTES_MAX
     assert len(wire.decode_message(frame).updates) == msg.MEMBERS_MAX  # type: ignore[union-attr]
 
 
@@ -118,14 +134,13 @@ def test_a_header_comes_back_as_it_was() -> None:
 
 
 def test_headers_of_others_are_refused_by_name() -> None:
-    """Another experiment, another version, an unknown kind, any length: each has its code."""
+    """Another experiment, another version, a wrong length: each has its code."""
     frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, 0, 1, 2), SPEC_HASH)
     for damaged, code in (
         (b"\x09" + frame[1:], "BAD_VERSION"),
-        (frame[:1] + b"\x09" + frame[2:], "DECODE_FAILED"),
         (frame[:2] + b"another!" + frame[10:], "BAD_SPEC"),
         (frame[:-1], "DECODE_FAILED"),
-        (frame + b"\0", "DECODE_FAILED"),
+        (frame + bytes(msg.HEADER_BYTES_MAX), "DECODE_FAILED"),
         (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),
     ):
         with pytest.raises(PeerError) as refused:

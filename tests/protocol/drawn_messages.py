@@ -35,6 +35,8 @@ statuses = st.builds(
         ),
         max_size=msg.SCORES_MAX,
     ).map(tuple),
+    has_last_scores=st.booleans(),
+    has_second_moments=st.booleans(),
 )
 updates = st.builds(
     msg.Update,
@@ -82,6 +84,14 @@ all_messages = st.one_of(
         offset=st.integers(0, msg.SHARED_BYTES_MAX - 1),
     ),
     st.builds(msg.WorkRequest, number=numbers, offset=numbers),
+    st.builds(msg.GreetingsRequest),
+    st.builds(
+        msg.Greetings,
+        members=st.lists(
+            st.tuples(keys, st.sampled_from(["", "0.4.0", "1.0.0rc1"]), st.text(letters, max_size=msg.NAME_CHARS_MAX)),
+            max_size=9,
+        ).map(tuple),
+    ),
     st.builds(msg.ThanksRequest),
     st.builds(
         msg.Thanks,

@@ -9,7 +9,7 @@ import pytest
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.momentum import momentum_refusal, momentum_steps_max
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import SECOND_MOMENTS, Header, PayloadKind, Phase
+from gossip.protocol.interface.messages import Header, PayloadKind, Phase
 from gossip.protocol.node import Node, NodeSettings
 from tests.protocol.test_node import ME, A, meet, of
 
@@ -70,8 +70,8 @@ def test_a_node_asks_for_momentum_while_it_steps_and_not_in_the_last_rounds(ever
 
 
 @pytest.mark.parametrize("has_second_moments", [False, True])
-@pytest.mark.parametrize("theirs", [0, SECOND_MOMENTS])
-def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs: int) -> None:
+@pytest.mark.parametrize("theirs", [False, True])
+def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs: bool) -> None:
     """Members with loops of their own may have any optimizer, and those of earlier versions know momentum only."""
     settings = NodeSettings(
         key=ME,
@@ -88,12 +88,12 @@ def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs
     )
     me = Node(settings, random.Random(1))
     me.start(0.0)
-    meet(me, A, speed=theirs)
-    assert me.membership.status.speed == (SECOND_MOMENTS if has_second_moments else 0), "as it tells others"
+    meet(me, A, has_second_moments=theirs)
+    assert me.membership.status.has_second_moments is has_second_moments, "as it tells others"
     (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
     offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 7, 4), b"blocks")
     (respond,) = of(me.handle(offer, 1.0), ev.Respond)
-    assert pick.with_momentum is respond.with_momentum is (has_second_moments == bool(theirs))
+    assert pick.with_momentum is respond.with_momentum is (has_second_moments == theirs)
 
 
 def test_an_exchange_says_how_many_blocks_gave_momentum() -> None:

@@ -1,13 +1,14 @@
 """Every message between two nodes, with its limits.
 
 A message checks its limits when it is created, on both sides of the wire. One that breaks a limit can neither be sent
-nor reach the protocol of the receiver.
+nor reach the protocol of the receiver. compatibility.py says how to add a field, a kind or a feature.
 """
 
 from __future__ import annotations
 
 import enum
 import math
+import string
 import unicodedata
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -17,9 +18,9 @@ KEY_BYTES = 32
 ADDRESS_CHARS_MAX = 128  # everywhere: on the command line, in tickets, in hellos, in updates
 SIGNATURE_BYTES = 64
 UPDATES_MAX = 8  # in a probe, of about 100 bytes each
-MEMBERS_MAX = 224  # in a Members reply: at most 281 bytes each, so 62,950 of the 65,536 bytes of a control message
+MEMBERS_MAX = 224  # in a Members reply: at most 287 bytes each, so 64,294 of the 65,536 bytes of a control message
 SCORES_MAX = 12  # classes of which a status tells: at most 17 bytes each
-MEMBERS_WITH_SCORES_MAX = 130  # in a Members reply, at most 490 bytes each
+MEMBERS_WITH_SCORES_MAX = 130  # in a Members reply, at most 493 bytes each
 COUNT_MAX = 2**62
 CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
@@ -34,7 +35,8 @@ SHARED_MAX = 224  # members that share samples
 DIGEST_BYTES = 16
 HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of the 65,536 bytes of a control message
 NAME_CHARS_MAX = 40  # of the name that a person chooses
-SECOND_MOMENTS = 1  # see `Status.speed`
+VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
+GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
 MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
 E = TypeVar("E", bound=enum.Enum)
 
@@ -70,10 +72,37 @@ class Phase(enum.IntEnum):
     PAUSED = 4  # has a model and exchanges, but trains only when the owner says so
 
 
+class Feature(enum.IntEnum):
+    """Something that a node supports and others may not. The value is the number of its bit in a greeting."""
+
+    IGNORES_UNKNOWN = 0  # fields and kinds of messages that it does not know
+    LISTS_GREETINGS = 1  # it answers a GreetingsRequest
+
+
+FEATURES = sum(1 << feature for feature in Feature)  # those of this version
+
+
+@dataclass(frozen=True, slots=True)
+class Greeting:
+    """What each end says about itself when a link opens. Nobody verifies it."""
+
+    features: int = FEATURES  # a bit for each Feature
+    version: str = ""  # of gossip
+    name: str = ""  # that its user chose
+
+    def __post_init__(self) -> None:
+        _require(0 <= self.features < 2**64, "features are out of range")
+        _require_version_and_name(self.version, self.name)
+
+    def supports(self, feature: Feature) -> bool:
+        return bool(self.features >> feature & 1)
+
+
 Score = tuple[int, int, int]
 """A class, how many held-out samples of it a member's model gets right, and how many there are."""
 
 _STATES, _PHASES = frozenset(State), frozenset(Phase)
+_VERSION_CHARS = frozenset(string.ascii_letters + string.digits + ".+-")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +124,10 @@ class Status:
     wants_end: bool = False  # a stopping criterion holds for this member
     members: int = 0  # how many members are alive, itself included, by what this member knows
     command: int = 0  # sequence number of the latest command of the owner that this member knows
-    # Where living members divide the data: its speed (readers.py). Where each has its own training loop: 1 if it
-    # averages Adam's second moments (SECOND_MOMENTS). Else 0, and not sent: version 0.1.0 refuses more fields than it
-    # knows.
-    speed: int = 0
-    # Where members hold out samples of their own, scores.py; else not sent either.
-    scores: tuple[Score, ...] = ()
+    speed: int = 0  # log2 of its samples per second, where living members divide the data (readers.py); else 0
+    scores: tuple[Score, ...] = ()  # where members hold out samples of their own (scores.py)
     has_last_scores: bool = False  # of the model after the final averaging
+    has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
@@ -332,7 +358,7 @@ class WorkRequest:
 
 @dataclass(frozen=True, slots=True)
 class ThanksRequest:
-    """Asks for the receiver's name, and whom it has to thank. Answered by Thanks, but not by version 0.1.0."""
+    """Asks for the receiver's name, and whom it has to thank. Answered by Thanks, from version 0.3.0 on."""
 
 
 Helper = tuple[bytes, str, int, int, int]
@@ -356,6 +382,29 @@ class Thanks:
         for key, _, *counts in self.helpers:
             _require(len(key) == KEY_BYTES, "a key has 32 bytes")
             _require(0 <= min(counts) and max(counts) <= COUNT_MAX, "a count is out of range")
+
+
+@dataclass(frozen=True, slots=True)
+class GreetingsRequest:
+    """Asks which versions and names the receiver's peers have told it. Answered by Greetings."""
+
+
+@dataclass(frozen=True, slots=True)
+class Greetings:
+    """Lists key, version and name of members that the sender is or was linked with. Version "": 0.3.0 or older."""
+
+    members: tuple[tuple[bytes, str, str], ...]
+
+    def __post_init__(self) -> None:
+        _require(len(self.members) <= GREETINGS_MAX, f"more than {GREETINGS_MAX} greetings")
+        for key, version, name in self.members:
+            _require(len(key) == KEY_BYTES, "a key has 32 bytes")
+            _require_version_and_name(version, name)
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """Stands for a message of a kind that only later versions know. It is ignored, and never sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,11 +450,15 @@ Message = (
     | SwarmKey
     | ThanksRequest
     | Thanks
+    | GreetingsRequest
+    | Greetings
+    | Unknown
 )
 
 
 @with_plain_members
 class PayloadKind(enum.IntEnum):
+    UNKNOWN = 0  # stands for any kind that only later versions know; never sent
     OFFER = 1
     ANSWER = 2
     FRAGMENT = 3
@@ -445,6 +498,11 @@ def _require_probe(number: int, updates: tuple[Update, ...]) -> None:
     _require(len(updates) <= UPDATES_MAX, f"more than {UPDATES_MAX} updates")
 
 
+def _require_version_and_name(version: str, name: str) -> None:
+    _require(len(version) <= VERSION_CHARS_MAX and _VERSION_CHARS.issuperset(version), "not a version")
+    _require(is_name(name), "not a name")
+
+
 def _require_address(address: str) -> None:
     _require(len(address) <= ADDRESS_CHARS_MAX, "an address is too long")
     _require(address.isascii() and address.isprintable(), "an address is plain text")
@@ -453,3 +511,6 @@ def _require_address(address: str) -> None:
 def _require(holds: bool, text: str) -> None:
     if not holds:
         raise ValueError(text)
+
+
+NO_GREETING = Greeting(features=0)  # stands for that of a peer of version 0.3.0 or older, which sends none

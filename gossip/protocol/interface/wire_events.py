@@ -5,7 +5,9 @@ Both transports, the one over ZeroMQ and the simulated one, use them. A peer is 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from gossip.protocol.interface.messages import Greeting
 
 REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
 DIAL_PATIENCE_S = 3.0  # timeout of a dial, up to the peer's welcome
@@ -52,6 +54,8 @@ class LinkUp:
     peer: bytes
     dialed: bool
     address: str  # where it was dialed, or where it says it listens; "" for one that only dials out
+    # The default is a simulated peer's: it has the features of this version.
+    greeting: Greeting = field(default=Greeting(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,80 @@
+"""How messages grow, and how they are translated for nodes of version 0.3.0 and older.
+
+When a link opens, each end sends a `Greeting` with its version and its features (net/security.py). From 0.4.0 on, a
+node ignores fields, kinds and features that it does not know. Older nodes send no greeting, and refuse all of these.
+
+To add a field, append it to its dataclass in messages.py, with a default that means "not told". It is sent only where
+it differs from the default, and the engine removes it for older peers (`for_older`); a client has to call that itself.
+A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes and
+tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads do not grow: add a field or a
+kind instead.
+
+To add a kind of control message, add its dataclass to `Message`, append it to `_KINDS` in net/wire.py, and handle it in
+`Node._on_message`. For a kind of payload, use `PayloadKind` and `Node._on_payload`. Send it only to peers that announce
+a feature for it, because older nodes log it as an error.
+
+To add a feature, give it the next number in `Feature`. Every node then announces it, in the simulator too.
+`node.greetings.supports(peer, feature)` tells whether a peer does.
+
+Raise `VERSION` only for a change that earlier nodes must refuse. Nodes with different values cannot train together.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+from typing import Any, TypeVar
+
+from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.messages import Message, Status, Update
+
+T = TypeVar("T")
+
+# How many fields each kind had in version 0.3.0. These numbers never change.
+FIELDS_OF_0_3: dict[type, int] = {
+    msg.Ping: 2, msg.PingRequest: 3, msg.Ack: 2, msg.News: 1, msg.MembersRequest: 0, msg.Members: 1,
+    msg.FragmentRequest: 1, msg.Refusal: 4, msg.Parting: 0, msg.Command: 4, msg.DialBackRequest: 1, msg.DialBack: 2,
+    msg.Holdings: 2, msg.PieceRequest: 3, msg.SharedList: 1, msg.SharedRequest: 2, msg.WorkRequest: 2, msg.SwarmKey: 3,
+    msg.ThanksRequest: 0, msg.Thanks: 4, Update: 5, Status: 18,
+}  # fmt: skip
+# The fields that were added since, with their defaults.
+_ADDED: dict[type, dict[str, Any]] = {
+    kind: {field.name: field.default for field in [field for field in fields(kind) if field.init][count:]}
+    for kind, count in FIELDS_OF_0_3.items()
+}
+# In a swarm of users' own training loops, version 0.3.0 has this `Status.speed` in place of `has_second_moments`.
+_SPEED_FOR_SECOND_MOMENTS = 1
+
+
+def for_older(message: Message) -> Message:
+    """`message` as a node of version 0.3.0 reads it: without the fields that were added since."""
+    updates: tuple[Update, ...] = getattr(message, "updates", ())
+    return _without_added(_with_updates(message, [_update_for_older(update) for update in updates]))
+
+
+def from_older_loop(message: Message) -> Message:
+    """What a node of version 0.3.0 means by `message`, in a swarm whose members have their own training loops."""
+    updates: tuple[Update, ...] = getattr(message, "updates", ())
+    return _with_updates(message, [_update_from_older_loop(update) for update in updates])
+
+
+def _update_for_older(update: Update) -> Update:
+    status = update.status
+    if status.has_second_moments:
+        status = replace(status, speed=_SPEED_FOR_SECOND_MOMENTS)
+    status = _without_added(status)
+    return _without_added(update if status is update.status else replace(update, status=status))
+
+
+def _update_from_older_loop(update: Update) -> Update:
+    if update.status.speed != _SPEED_FOR_SECOND_MOMENTS:
+        return update
+    return replace(update, status=replace(update.status, speed=0, has_second_moments=True))
+
+
+def _with_updates(message: Any, updates: list[Update]) -> Any:
+    return replace(message, updates=tuple(updates)) if updates else message
+
+
+def _without_added(item: T) -> T:
+    told = {name: default for name, default in _ADDED.get(type(item), {}).items() if getattr(item, name) != default}
+    return replace(item, **told) if told else item  # type: ignore[type-var]
