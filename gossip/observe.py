@@ -5,17 +5,17 @@ A line is one JSON object with `t` (unix seconds), `node` (the node's name), `ev
 
 from __future__ import annotations
 
-import errno
 import json
 import math
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol
+from typing import Any, Protocol
 
 from gossip.errors import GossipError, cause
 from gossip.history import OLDER_KEPT, Event, older_files, parse_event
+from gossip.util.atomic_files import open_new, sync, write_atomically, write_parts_atomically
 
 __all__ = [
     "OLDER_KEPT", "Console", "Event", "EventFile", "EventLog", "Lines", "Observer", "older_files", "open_new",
@@ -201,68 +201,3 @@ def _finite(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_finite(inner) for inner in value]
     return value
-
-
-def write_atomically(path: Path, data: bytes, mode: int = 0o666) -> None:
-    """Write a file so that a crash leaves the old one or the new one: temp, fsync, rename, fsync folder.
-
-    mode: permissions, less the process's umask. Raises OSError, and leaves no temporary file behind.
-    """
-    write_parts_atomically(path, (data,), mode=mode)
-
-
-def write_parts_atomically(
-    path: Path,
-    parts: Iterable[bytes | memoryview],
-    beginning: Callable[[], bytes] | None = None,
-    mode: int = 0o666,
-) -> None:
-    """`write_atomically` for a file of several parts, none of which is copied.
-
-    beginning: called once they are written; its result overwrites the first bytes of the file.
-    """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with open_new(temporary, mode) as file:
-            for part in parts:
-                file.write(part)
-            file.flush()
-            if beginning is not None:
-                os.pwrite(file.fileno(), beginning(), 0)
-            sync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
-    _sync_folder(path.parent)
-
-
-# Errors of fsync(2) where a file system does not support it. Some shared and network file systems support it for files
-# only (EINVAL; BSDs: EBADF). EIO, ENOSPC and EDQUOT are not in this list, because then data may be lost.
-NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
-
-
-def sync(fd: int) -> None:
-    """Wait until a file or a folder is on the disk, if its file system supports that. Raises OSError."""
-    try:
-        os.fsync(fd)
-    except OSError as error:
-        if error.errno not in NO_SYNC:
-            raise
-
-
-def _sync_folder(path: Path) -> None:
-    try:
-        folder = os.open(path, os.O_RDONLY)
-    except PermissionError:  # a folder may be writable and not readable
-        return
-    try:
-        sync(folder)
-    finally:
-        os.close(folder)
-
-
-def open_new(path: Path, mode: int) -> BinaryIO:
-    """Create a file with these permissions from its first moment on, so that nobody can open it before a chmod."""
-    path.unlink(missing_ok=True)  # left by a process with the same id that was killed while it wrote
-    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")

@@ -13,10 +13,10 @@ import numpy as np
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.text_table import SUFFIXES
 from gossip.data.sources.trees import FolderTree, is_picture
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, SpecError, cause
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.ui.console import printable
+from gossip.util.atomic_files import write_atomically
 
 SHOWN = 20  # lines; --out and --json give all
 AT_ONCE = 256  # pictures in memory
@@ -90,7 +90,7 @@ def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows([*map(_text, row)] for row in rows)
     try:
-        write_whole(out, text.getvalue().encode(errors="replace"))
+        write_atomically(out, text.getvalue().encode(errors="replace"), durable=False)
     except OSError as error:
         raise SpecError(f"{out}: cannot be written ({cause(error)}); choose another file") from error
 

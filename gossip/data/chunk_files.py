@@ -16,8 +16,8 @@ from pathlib import Path
 from gossip.data.chunks import Manifest, chunk_files, chunk_name
 from gossip.data.download import Part, download
 from gossip.data.recipes import Recipe, RecipeFile
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError
+from gossip.util.atomic_files import write_atomically
 
 
 class DamagedError(DataError):
@@ -133,7 +133,7 @@ class ChunkFiles:
         self._goal(number).unlink(missing_ok=True)
 
     def _keep(self, number: int, content: bytes) -> None:
-        write_whole(self._goal(number), content)
+        write_atomically(self._goal(number), content, durable=False)
         self._paths[number] = self._goal(number)
         self._checked.add(number)
 

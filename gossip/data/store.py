@@ -34,9 +34,9 @@ from gossip.data.finding import recognise, search
 from gossip.data.glyphs import GENERATOR, draw_glyphs
 from gossip.data.idx import parse_idx
 from gossip.data.recipes import Recipe, RecipeFile, read_recipe
-from gossip.data.whole_files import write_whole
 from gossip.data.zips import read_zip
 from gossip.errors import DataError
+from gossip.util.atomic_files import write_atomically
 
 NOWHERE = Path("/dev/null/nowhere")  # stands for a missing folder: not even root can read or write there
 DECODER = 2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
@@ -283,12 +283,12 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
     path, spare = (folder / recipe.name / name for folder in (cache_folder(), _spare_folder()))
     try:
-        write_whole(path, content)
+        write_atomically(path, content, durable=False)
         return path
     except OSError as error:
         why = f"{cache_folder()} cannot be written ({error.strerror})"
     try:
-        write_whole(spare, content)
+        write_atomically(spare, content, durable=False)
         kept = f"so downloads are kept in {_spare_folder()}, until that is emptied"
     except OSError:
         kept = "so the next start downloads again"
@@ -332,7 +332,7 @@ def _load_made(recipe: Recipe, make: Callable[[Recipe], Made]) -> Dataset:
         content, samples = images.tobytes() + labels.astype(np.uint8).tobytes(), len(labels)
         if len(content) == size:  # else the recipe's counts are wrong: not cached, so that every start reports it
             with suppress(OSError):  # without a cache every start takes some seconds longer, no more
-                write_whole(path, content + hashlib.sha256(content).digest())
+                write_atomically(path, content + hashlib.sha256(content).digest(), durable=False)
     values = np.frombuffer(content, dtype=np.uint8)
     images, labels = values[:-samples].reshape(-1, *recipe.shape), values[-samples:].astype(np.uint16)
     return Dataset(images[:train], labels[:train], images[train:], labels[train:], recipe.mean)

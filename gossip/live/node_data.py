@@ -20,7 +20,6 @@ from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.features import is_word, source_of
 from gossip.data.sources.trees import is_picture
 from gossip.data.store import Dataset, cache_of, find_here, load_dataset, obtain
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
@@ -32,6 +31,7 @@ from gossip.spec import Experiment
 from gossip.spec.members_data import Own, counted, in_form, parcel
 from gossip.spec.own_data import Prepared
 from gossip.spec.units import bytes_of, share_of
+from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_memory
 
 ADVISED = 0.01  # to be shared of one's own data: with one class each, 89 instead of 79 % (analysis/RESULTS.md)
@@ -237,7 +237,7 @@ def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tup
         content, path = obtain(recipe, file, data_dir)
         return content, path.parent
     content = members.manifest(file)
-    write_whole(cache_of(recipe) / file.name, content)
+    write_atomically(cache_of(recipe) / file.name, content, durable=False)
     return content, cache_of(recipe)
 
 

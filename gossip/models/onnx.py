@@ -23,7 +23,7 @@ from gossip import __version__
 from gossip.errors import MissingExtraError, SpecError
 from gossip.models.layers import Layer, Shape
 from gossip.models.portable import PortableModel
-from gossip.observe import write_atomically
+from gossip.util.atomic_files import write_atomically
 
 if TYPE_CHECKING:
     from onnx import ModelProto, NodeProto, TensorProto

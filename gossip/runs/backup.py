@@ -22,12 +22,12 @@ import msgspec
 
 from gossip.errors import GossipError, SpecError
 from gossip.models.model import Model
-from gossip.observe import write_atomically
 from gossip.process.child_guard import ChildGuard
 from gossip.runs.checkpoint import Checkpoint, read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.sections import NodeSpec
+from gossip.util.atomic_files import write_atomically
 
 EVERY_S = 600.0  # minimum time between two backups
 COMMAND_TIMEOUT_S = 600.0

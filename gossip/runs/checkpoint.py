@@ -24,7 +24,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from gossip.errors import GossipError, SpecError
-from gossip.observe import write_parts_atomically
+from gossip.util.atomic_files import write_parts_atomically
 from gossip.util.text import parse_json
 
 if TYPE_CHECKING:

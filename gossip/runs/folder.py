@@ -10,7 +10,6 @@ import importlib.metadata
 import json
 import os
 import platform
-import re
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,9 +20,10 @@ from gossip import __version__
 from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError, cause
 from gossip.history import RunHistory
-from gossip.observe import EventFile, strict_json, unreadable, write_atomically
+from gossip.observe import EventFile, strict_json, unreadable
 from gossip.runs.checkpoint import Checkpoints
 from gossip.spec import Experiment, from_canonical, recipe_to_toml
+from gossip.util.atomic_files import is_temporary, write_atomically
 from gossip.util.locks import Lock
 from gossip.util.text import parse_json
 
@@ -160,7 +160,7 @@ class RunFolder:
     def sweep(self) -> None:
         """Delete temporary files of processes that were killed while they wrote. Call it with the run's lock held."""
         for path in self.path.iterdir():
-            if re.fullmatch(r"\..+\.\d+", path.name):  # as write_atomically names them
+            if is_temporary(path):
                 path.unlink(missing_ok=True)
 
     def note(self, **facts: Any) -> None:

@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
-from gossip.observe import older_files, strict_json, write_atomically
+from gossip.observe import older_files, strict_json
 from gossip.runs.run_row import Row, read_row, time_of
+from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
 SILENT_S = 15.0  # a run whose last event is older has stopped without a word

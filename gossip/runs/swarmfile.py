@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 
 from gossip.errors import SpecError
-from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import Command, SwarmKey
 from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, KeptKeys
+from gossip.util.atomic_files import write_atomically
 from gossip.util.text import decode
 
 NAME = "swarm.json"

@@ -30,11 +30,11 @@ from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, Report, Wishes
 from gossip.data.sources.source import Pixels, Reader, Source, in_order
 from gossip.data.store import Dataset
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, SpecError, cause
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, suggested
+from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
 TIME = "10 min"  # that such a run takes unless told otherwise: the others need time to join
@@ -110,7 +110,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         label=prepared.label or UNSET,
     )
     try:
-        write_whole(prepared.folder / FORM, recipe_to_toml(form).encode())
+        write_atomically(prepared.folder / FORM, recipe_to_toml(form).encode(), durable=False)
     except OSError as error:
         raise DataError(f"{prepared.folder / FORM}: cannot be written ({cause(error)})") from error
     table = suggested(prepared, name, nodes=1)

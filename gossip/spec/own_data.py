@@ -23,10 +23,10 @@ from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, Plan, Report, Wishes, plan, prepare
 from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, cause
 from gossip.models.portable import PortableModel, read
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml, toml_value
+from gossip.util.atomic_files import write_atomically
 
 ODD = "odd.txt"
 LABEL = "classes are the column "  # begins its first line, for a table
@@ -103,8 +103,10 @@ class Preparation:
         source = self.planned.source
         odd = [f"{LABEL}{source.label}"] * bool(source.label) + source.odd.lines()
         try:
-            write_whole(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
-            write_whole(self.folder / RECIPE, recipe_to_toml(recipe).encode())
+            write_atomically(
+                self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"), durable=False
+            )
+            write_atomically(self.folder / RECIPE, recipe_to_toml(recipe).encode(), durable=False)
         except OSError as error:
             raise DataError(f"{self.folder / RECIPE}: cannot be written ({cause(error)})") from error
         return open_prepared(self.folder)

@@ -27,6 +27,7 @@ MOVED = {
     "gossip.console": "gossip.ui.console",
     "gossip.cores": "gossip.util.limits",
     "gossip.data.prepare": "gossip.data.sources.preparing",
+    "gossip.data.whole_files": "gossip.util.atomic_files",
     "gossip.demo": "gossip.commands.demo",
     "gossip.deploy.estimate": "gossip.deploy.planning.estimate",
     "gossip.deploy.forecast": "gossip.deploy.planning.forecast",
@@ -286,6 +287,7 @@ FORMER_PACKAGES = tuple(
 
 # Classes and functions that were renamed as well: new module -> {old name: new name}.
 RENAMED = {
+    "gossip.util.atomic_files": {"write_whole": "write_atomically"},
     "gossip.codec.offer": {"Request": "Offer", "encode_request": "encode_offer", "decode_request": "decode_offer"},
     "gossip.deploy.local": {"Child": "LocalNode"},
     "gossip.deploy.queued_swarm": {"Swarm": "QueuedSwarm", "Place": "JobPlace"},

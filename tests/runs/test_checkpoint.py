@@ -23,7 +23,6 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from gossip import observe
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, SpecError
 from gossip.models.model import build_model
@@ -41,6 +40,7 @@ from gossip.runs.checkpoint import (
 )
 from gossip.spec import load
 from gossip.training.trainer import Trainer, TrainerState
+from gossip.util import atomic_files
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 NOTES = {"a": [1, 2.5, "ä"], "b": {"c": None}}
@@ -308,7 +308,7 @@ class Disk:
     def __init__(self, fails_at: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.operations = 0
         self._fails_at = fails_at
-        real_open, real_fsync, real_replace = observe.open_new, os.fsync, Path.replace
+        real_open, real_fsync, real_replace = atomic_files.open_new, os.fsync, Path.replace
 
         def open_new(path: Path, mode: int) -> BinaryIO:
             self.operate()
@@ -322,7 +322,7 @@ class Disk:
             self.operate()
             return real_replace(source, target)
 
-        monkeypatch.setattr(observe, "open_new", open_new)
+        monkeypatch.setattr(atomic_files, "open_new", open_new)
         monkeypatch.setattr(os, "fsync", fsync)
         monkeypatch.setattr(Path, "replace", replace)
 

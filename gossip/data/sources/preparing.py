@@ -38,8 +38,8 @@ from gossip.data.chunks import (
 from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.source import Source
-from gossip.data.whole_files import write_whole
 from gossip.errors import DataError, cause
+from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_cores
 from gossip.util.text import parse_json
 
@@ -156,8 +156,8 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         if not manifest.columns:  # rows of a table that look alike here may differ by less than we keep of them
             odd.add("images that are both trained on and held out", *found.in_both())
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        write_whole(folder / NAMES, encoded_names(held_out, content))
-        write_whole(folder / MANIFEST, content)
+        write_atomically(folder / NAMES, encoded_names(held_out, content), durable=False)
+        write_atomically(folder / MANIFEST, content, durable=False)
         journal.remove()
         for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
             half_written.unlink()
@@ -369,7 +369,7 @@ class _Journal:
         if first == fingerprint:
             self._lines = {line["lot"]: line for line in lines}
         else:
-            write_whole(self._path, (json.dumps(fingerprint) + "\n").encode())
+            write_atomically(self._path, (json.dumps(fingerprint) + "\n").encode(), durable=False)
 
     def _read(self) -> list[Any]:
         found = []
@@ -394,7 +394,7 @@ class _Journal:
     def finish(self, lot: int, chunk: int, content: bytes, unreadable: dict[int, str]) -> Lot:
         """Write the chunk, then note that it is there. Returns content and unreadable."""
         if content:
-            write_whole(self._folder / chunk_name(chunk), content)
+            write_atomically(self._folder / chunk_name(chunk), content, durable=False)
         digest = hashlib.sha256(content).hexdigest() if content else ""
         line = {"lot": lot, "chunk": chunk, "sha256": digest, "left_out": unreadable}
         self._lines[lot] = line
