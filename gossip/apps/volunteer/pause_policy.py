@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.apps.volunteer.dbus import Ask
+from gossip.apps.volunteer.dbus import Call
 from gossip.apps.volunteer.hours import Hours
 from gossip.apps.volunteer.power_and_network import is_metered, on_battery
 from gossip.apps.volunteer.presence import IDLE_AFTER_S, Presence
@@ -41,7 +41,7 @@ class Manners:
         book: Book,
         root: Path,
         runtime: Path,
-        buses: tuple[Ask, Ask],
+        buses: tuple[Call, Call],
         say: Callable[[str], object],
     ) -> None:
         """root: where dev, proc and sys are mounted. runtime: the user's folder of sockets. buses: system, session.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossip.apps.volunteer.dbus import Ask, get
+from gossip.apps.volunteer.dbus import Call, get
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"
 METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
@@ -32,10 +32,10 @@ def on_battery(root: Path) -> bool | None:
     return any(supply["type"] == "Battery" and supply["status"] == "Discharging" for supply in own)
 
 
-def is_metered(ask: Ask) -> bool | None:
-    """Whether the connection costs by the byte, such as a phone's. ask: the system's bus."""
+def is_metered(call: Call) -> bool | None:
+    """Whether the connection costs by the byte, such as a phone's. call: the system's bus."""
     try:
-        return METERED.get(get(ask, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
+        return METERED.get(get(call, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
     except OSError:
         return None
 

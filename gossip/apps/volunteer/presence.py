@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from gossip.apps.volunteer.dbus import Ask, get
+from gossip.apps.volunteer.dbus import Call, get
 from gossip.apps.volunteer.wayland import IdleNotice, displays
 from gossip.apps.volunteer.x11 import since_x_input
 
@@ -34,25 +34,25 @@ def since_typing(root: Path, now: float) -> float | None:
     return max(0.0, now - max(times)) if times else None
 
 
-def since_gnome_input(ask: Ask) -> float | None:
-    """Under GNOME, with X and with Wayland. ask: the user's bus."""
+def since_gnome_input(call: Call) -> float | None:
+    """Under GNOME, with X and with Wayland. call: the user's bus."""
     try:
-        return float(ask(MUTTER, "/org/gnome/Mutter/IdleMonitor/Core", f"{MUTTER}.GetIdletime")) / 1000
+        return float(call(MUTTER, "/org/gnome/Mutter/IdleMonitor/Core", f"{MUTTER}.GetIdletime")) / 1000
     except OSError:
         return None
 
 
-def since_idle_hint(ask: Ask, now: float) -> float | None:
-    """On all desktops of this machine that tell logind when nobody is there. ask: the system's bus. now: unix seconds.
+def since_idle_hint(call: Call, now: float) -> float | None:
+    """On all desktops of this machine that tell logind when nobody is there. call: the system's bus. now: unix seconds.
 
     A desktop that has never said so says nothing: some never do.
     """
     found = []
     with contextlib.suppress(OSError):
-        for _, _, _, _, path in ask(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager.ListSessions"):
+        for _, _, _, _, path in call(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager.ListSessions"):
             with contextlib.suppress(OSError):  # the session has ended
                 kind, is_idle, since_us = (
-                    get(ask, LOGIND, path, f"{LOGIND}.Session", name) for name in ("Type", "IdleHint", "IdleSinceHint")
+                    get(call, LOGIND, path, f"{LOGIND}.Session", name) for name in ("Type", "IdleHint", "IdleSinceHint")
                 )
                 if kind in ("x11", "wayland", "mir") and since_us:
                     # It has called itself idle only after some minutes without input.
@@ -63,7 +63,7 @@ def since_idle_hint(ask: Ask, now: float) -> float | None:
 class Presence:
     """Asks all of them, and goes by the latest input."""
 
-    def __init__(self, root: Path, runtime: Path, system: Ask, session: Ask) -> None:
+    def __init__(self, root: Path, runtime: Path, system: Call, session: Call) -> None:
         """root: where dev and tmp are. runtime: the user's folder of sockets. system, session: the two buses."""
         self._root, self._runtime, self._system, self._session = root, runtime, system, session
         self._notice = IdleNotice(runtime, IDLE_AFTER_S)

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.apps.sweep.promote import edited, promoted
+from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.apps.sweep.trials import Base
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.layout import layout_of
@@ -76,14 +77,29 @@ def test_a_section_that_is_missing_is_added(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        'model.preset = "mlp"\ntrain.batch = 32\n',
-        'model = { preset = "mlp" }\ntrain = { batch = 32 }\n',
-        '[model]\npreset = "mlp"\n["train"]\n"batch" = 32\n',
+        'model.preset = "mlp"\ntrain.batch = 32  # mine\nmodel.freeze = []\n',
+        'model = { preset = "mlp" }\ntrain = { batch = 32 }  # mine\n',
+        '[model]\npreset = "mlp"\n["train"]\n"batch" = 32  # mine',
+        TEXT.replace("lucky", "mine"),
     ],
+    ids=["dotted keys", "inline tables", "quoted keys", "sections"],
 )
-def test_an_unusual_layout_loses_its_comments_but_not_its_meaning(tmp_path: Path, text: str) -> None:
-    written_text, has_comments = written(tmp_path, text, {"train.batch": 8})
-    assert not has_comments and parse(written_text, tmp_path / "x.toml").train.batch == 8
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+def test_files_as_people_save_them_keep_their_comments(tmp_path: Path, text: str, encoding: str, newline: str) -> None:
+    """Read as a sweep reads them. One key is changed, one is added, one replaces another, and a section is new."""
+    (tmp_path / "mine.toml").write_text(text, encoding=encoding, newline=newline)
+    base = read_sweep(tmp_path / "mine.toml", ("train.batch=8",), {}).base
+    point = {"train.batch": 8, "train.momentum": 0.5, "model.layers": ["dense 10"], "data.sample": "5%"}
+    new, has_comments = promoted(base, point, tmp_path / "mine.toml")
+    assert has_comments and "# mine" in new and "\r" not in new
+    assert parse(new, base.path) == parse(text, base.path, point)
+
+
+def test_a_wrong_edit_is_never_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The experiment is then written out in full, without comments."""
+    monkeypatch.setattr("gossip.apps.sweep.promote.edited", lambda text, changes: text)
+    text, has_comments = written(tmp_path, TEXT, {"train.batch": 8})
+    assert not has_comments and parse(text, tmp_path / "x.toml").train.batch == 8
 
 
 def test_a_recipe_beside_the_file_is_found_from_elsewhere(tmp_path: Path) -> None:

@@ -18,13 +18,13 @@ def nobody(*_: str) -> Any:
 
 
 def bus(**answers: Any) -> Callable[..., Any]:
-    """Answers by the last word that was asked for."""
+    """A bus that replies by the name of the method or property."""
 
     def ask(service: str, path: str, method: str, *texts: str) -> Any:
         name = (texts or (method,))[-1].rpartition(".")[2]
         if name not in answers:
             raise OSError("org.freedesktop.DBus.Error.ServiceUnknown")
-        return answers[name]
+        return ("v", answers[name]) if texts else answers[name]  # a property comes with its signature
 
     return ask
 

@@ -1,23 +1,31 @@
-"""The D-Bus that we speak, against a bus of the test's own."""
+"""D-Bus calls, against a private dbus-daemon and against servers that hang."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import socket
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from jeepney import MessageFlag, MessageType, new_method_return
+from jeepney.bus_messages import message_bus
+from jeepney.io.blocking import open_dbus_connection
 
-from gossip.apps.volunteer.dbus import Bus, Reader, get
+from gossip.apps.volunteer.dbus import Bus, get
+from gossip.apps.volunteer.power_and_network import NETWORK_MANAGER, is_metered
 
 SERVICE, PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
 
 
 @pytest.fixture
-def address(tmp_path: Path) -> Iterator[str]:
-    """A bus on which nobody but the test speaks."""
+def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of a private bus."""
+    monkeypatch.setattr("gossip.apps.volunteer.dbus.TIMEOUT_S", 20.0)  # for a busy machine
     if shutil.which("dbus-daemon") is None:
         pytest.skip("needs dbus-daemon")
     config = tmp_path / "bus.conf"
@@ -32,27 +40,63 @@ def address(tmp_path: Path) -> Iterator[str]:
         bus.terminate()
 
 
-def test_a_real_bus_understands_us(address: str) -> None:
-    """Texts go there and numbers, texts and lists come back; a refusal leaves the connection as it was."""
+def test_calls_on_a_real_bus(address: str) -> None:
+    """Booleans, lists, properties and dicts come back; an error reply leaves the connection usable."""
     bus = Bus(address)
     assert bus(SERVICE, PATH, f"{SERVICE}.NameHasOwner", SERVICE) is True
     assert SERVICE in bus(SERVICE, PATH, f"{SERVICE}.ListNames")
-    assert get(bus, SERVICE, PATH, SERVICE, "Features")
+    assert f"{SERVICE}.Monitoring" in get(bus, SERVICE, PATH, SERVICE, "Interfaces")
     with pytest.raises(OSError, match=r"ServiceUnknown|NameHasNoOwner"):
         get(bus, "org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager", "IdleHint")
     credentials = bus(SERVICE, PATH, f"{SERVICE}.GetConnectionCredentials", SERVICE)
-    assert credentials["UnixUserID"] == os.getuid()
+    assert credentials["UnixUserID"] == ("u", os.getuid())
     bus.close()
 
 
-def test_where_there_is_no_bus_it_says_so(tmp_path: Path) -> None:
+def test_a_missing_bus_is_an_os_error(tmp_path: Path) -> None:
     """Most servers and containers."""
-    for address in (f"unix:path={tmp_path}/none", "tcp:host=localhost", ""):
+    for address in (f"unix:path={tmp_path}/none", "autolaunch:scope=x", "unix:", ""):
         with pytest.raises(OSError):
             Bus(address)(SERVICE, PATH, f"{SERVICE}.ListNames")
 
 
-def test_other_machines_order_of_bytes() -> None:
-    """A list begins at a multiple of what its items need, even after its own length."""
-    data = bytes.fromhex("0000000c 00000000 0000000000000001 00000002")
-    assert Reader(data, ">").values("a(tu)") == [[(1, 2)]]
+def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
+    """A stand-in for NetworkManager replies with a variant, as the real one does. Asking must not start a service."""
+    with open_dbus_connection(address, auth_timeout=20.0) as service:
+        service.send_and_get_reply(message_bus.RequestName(NETWORK_MANAGER))
+        requests = []
+
+        def serve() -> None:
+            while (request := service.receive(timeout=20.0)).header.message_type != MessageType.method_call:
+                pass
+            requests.append(request)
+            service.send(new_method_return(request, "v", (("u", 1),)))
+
+        thread, bus = threading.Thread(target=serve), Bus(address)
+        thread.start()
+        assert is_metered(bus) is True
+        thread.join()
+        bus.close()
+    assert requests[0].body == (NETWORK_MANAGER, "Metered") and requests[0].header.flags & MessageFlag.no_auto_start
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
+def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes) -> None:
+    """The supervisor must go on watching for key presses. jeepney alone would wait forever after the login."""
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(str(tmp_path / "bus"))
+        server.listen()
+
+        def serve() -> None:
+            with server.accept()[0] as client, contextlib.suppress(ConnectionError):
+                client.sendall(greeting)
+                while client.recv(1024):
+                    pass
+
+        thread, bus = threading.Thread(target=serve), Bus(f"unix:path={tmp_path}/bus")
+        thread.start()
+        for expected in ("no reply over D-Bus", "a moment ago"):
+            with pytest.raises(OSError, match=expected):
+                bus(SERVICE, PATH, f"{SERVICE}.ListNames")
+        thread.join()  # so the socket was closed
