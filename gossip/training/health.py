@@ -1,7 +1,7 @@
-"""Notices early that a node's training is sick: from its losses, and every 50 steps from the numbers of each layer.
+"""Detects early that a node's run is going wrong: from its losses, its evaluations, and periodic checks of each layer.
 
-A look at the layers takes sums over some of their numbers. With the losses it costs about 1 % of the smallest preset's
-steps, and less of others'. Knows arrays and numbers; the node's main loop takes the findings and tells them as events.
+A check reads a sample of each layer's weights and gradient. Knows arrays and numbers only; the node's main loop takes
+the findings and emits them as events. The thresholds are in `HealthConfig`.
 """
 
 from __future__ import annotations
@@ -16,22 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.models.interface import Evaluation
-from gossip.training.loss_watch import FAR, RISEN, Finding, LossWatch, far_above_best
+from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
+from gossip.training.loss_watch import Finding, LossWatch, far_above_best
 
-LOOK_EVERY = 50  # steps between two looks at the layers
-SAMPLED = 4_096  # numbers of a layer that are looked at
-UPDATE_MAX, UPDATE_MIN = 0.1, 1e-7  # one step's change of a layer's weights, over the weights
-VANISHED, EXPLODED = 1e-4, 100.0  # a layer's gradient over that of the strongest layer; and over its own median
-DEAD_MAX = 0.9  # of a layer's outputs that are 0 for all samples of a batch
-IN_A_ROW = 2  # looks that must agree before a finding is told, unless it is certain
-OVERFIT = 1.6  # held-out loss over its best
-FEW_CLASSES = 3
-STRANGE = 2.5  # loss on this node's samples over that on held-out ones
-UNKNOWN = 0.8  # of the loss of a model that knows nothing of this node's samples but how frequent their classes are
-UNLIKE = 0.25  # share of this node's samples that would need another label, to have the held-out ones' classes
-APART = 1.5  # distance of a node's model from the others', over its length
-FAILED_MAX = 0.5  # of exchanges
-EXCHANGES_MIN = 20
+GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21  # checks from which a layer's median gradient is taken
 
 
 @dataclass(slots=True)
@@ -39,35 +27,38 @@ class Layer:
     """The part of the flat vector that is one layer's weights."""
 
     name: str
-    part: slice  # every so many numbers of it, SAMPLED at most
-    gradients: list[float] = field(default_factory=list)  # at earlier looks
+    part: slice  # an evenly spaced sample of it
+    gradients: list[float] = field(default_factory=list)  # RMS at earlier checks
 
 
 class Health:
-    """One node's. The trainer's thread calls `on_...`, any other thread takes the findings."""
+    """One node's health checks. The trainer's thread calls `on_...`; any other thread may take the findings."""
 
     def __init__(
         self,
         layers: Mapping[str, slice],
-        guess: float = math.inf,
-        look: Callable[[], Evaluation] | None = None,
+        chance_loss: float = math.inf,
+        evaluate: Callable[[], Evaluation] | None = None,
         *,
         can_augment: bool = False,
+        config: HealthConfig = HEALTH_DEFAULTS,
     ) -> None:
         """layers: the weights of each layer that learns, in the flat vector, by the layer's name.
 
-        guess: the loss of a model that gives every class the same probability. look: evaluates the model on some
-        held-out samples of all classes, at once. can_augment: whether the run could augment its images, and does not.
+        chance_loss: of a model that gives every class the same probability. evaluate: evaluates the model right away on
+        some held-out samples of all classes. can_augment: whether the run could augment its images, and does not.
         """
         self.findings: queue.SimpleQueue[Finding] = queue.SimpleQueue()
-        self._losses = LossWatch(guess)
-        self._guess, self._look, self._can_augment = guess, look, can_augment
-        self._layers = [Layer(name, _sampled(part)) for name, part in layers.items()]
-        self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: looks in a row
-        self._told: set[str] = set()  # kinds
+        self._config = config
+        self._losses = LossWatch(chance_loss, config)
+        self._chance_loss, self._evaluate, self._can_augment = chance_loss, evaluate, can_augment
+        self._learned_loss = config.near_chance_share * chance_loss  # below it the model has learned something
+        self._layers = [Layer(name, _sampled(part, config.sampled_weights)) for name, part in layers.items()]
+        self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
+        self._reported: set[str] = set()  # kinds of findings, and names of harmful members
         self._knows_others = True
-        self._chance = 0.0  # accuracy of always saying the most frequent class
-        self._prior = math.inf  # loss on this node's samples of a model that knows how frequent their classes are
+        self._chance_accuracy = 0.0  # of always predicting the most frequent class
+        self._label_entropy = math.inf  # of this node's labels: the loss of a model that knows only their frequencies
         self._step, self._has_high_loss = 0, False
         self._best_held_out = math.inf  # loss
         self._best_accuracy = 0.0
@@ -76,13 +67,14 @@ class Health:
     def on_labels(self, own: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
         """The labels of this node's samples, and of held-out ones: both int[n], or empty where they are unknown.
 
-        knows_others: whether the held-out samples are everybody's, and not a part of this node's own.
+        knows_others: whether the held-out samples represent all members' data, and not only this node's.
         """
         classes = int(max(own.max(initial=0), held_out.max(initial=0))) + 1
         ours, others = (np.bincount(labels, minlength=classes) / max(1, labels.size) for labels in (own, held_out))
-        self._chance = float(others.max())
-        self._prior = -float(np.sum(ours * np.log(np.maximum(ours, 1e-12))))
-        self._losses.is_pulled = not knows_others or bool(np.abs(ours - others).sum() / 2 > UNLIKE)
+        self._chance_accuracy = float(others.max())
+        self._label_entropy = -float(np.sum(ours * np.log(np.maximum(ours, 1e-12))))
+        label_distance = float(np.abs(ours - others).sum() / 2)
+        self._losses.is_non_iid = not knows_others or label_distance > self._config.non_iid_label_distance
         self._knows_others = knows_others
 
     def on_loss(self, step: int, loss: float) -> None:
@@ -91,34 +83,36 @@ class Health:
             self._on_losses(finding)
 
     def _on_losses(self, finding: Finding) -> None:
-        """What held-out samples say now decides what a high loss means."""
-        if self._look is None or finding.kind == "not finite":
+        """An evaluation on held-out samples decides whether the model or this node's data cause a high loss."""
+        if self._evaluate is None or finding.kind == "not finite":
             self.findings.put(finding)
             return
-        seen = self._look()
-        if self._is_right_elsewhere(seen.loss):
+        seen = self._evaluate()
+        if self._fits_only_held_out(seen.loss):
             self._suspect(True, "", _strange_data(finding.saw, seen.loss), is_certain=True)
         elif finding.kind != "no progress" or self._only_guesses(seen):
             self._has_high_loss = True
             self.findings.put(finding)
 
     def _only_guesses(self, seen: Evaluation) -> bool:
-        """Of two or three classes many can hardly be foretold, and a healthy model does little better than that."""
-        noise = _noise(seen.accuracy, len(seen.predictions))
-        return self._guess > math.log(FEW_CLASSES) and seen.accuracy < self._chance + noise
+        """Whether the accuracy is at chance level. With few classes, that of a healthy model may be too."""
+        noise = self._noise(seen.accuracy, len(seen.predictions))
+        has_many_classes = self._chance_loss > math.log(self._config.few_classes)
+        return has_many_classes and seen.accuracy < self._chance_accuracy + noise
 
     def before(self, step: int, x: NDArray[np.float32]) -> list[NDArray[np.float32]] | None:
-        """Copies of some weights before a step, for `on_step`; None where this step is not looked at."""
-        return [x[layer.part].copy() for layer in self._layers] if step % LOOK_EVERY == LOOK_EVERY - 1 else None
+        """Copies of some weights before a step, for `on_step`; None where this step is not checked."""
+        is_due = (step + 1) % self._config.layer_check_every_steps == 0
+        return [x[layer.part].copy() for layer in self._layers] if is_due else None
 
     def on_step(self, before: list[NDArray[np.float32]], x: NDArray[np.float32], gradient: NDArray[np.float32]) -> None:
-        """Look at the weights after a step. gradient: float32, as long as x."""
+        """Check the layers after a step. gradient: float32, as long as x."""
         gradients = [_rms(gradient[layer.part]) for layer in self._layers]
         for layer, weights, its_gradient in zip(self._layers, before, gradients, strict=True):
             self._judge(layer, _rms(weights), its_gradient, _rms(x[layer.part] - weights), max(gradients))
 
     def on_event(self, name: str, fields: Mapping[str, Any]) -> None:
-        """An event of this node: its evaluations and its own status tell how it stands in the swarm."""
+        """Take an event of this node. Only its evaluations and its status matter here."""
         if name == "evaluated":
             loss = fields["held_out_loss"]
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
@@ -130,103 +124,113 @@ class Health:
     def on_dead(self, shares: Mapping[str, float]) -> None:
         """shares: by layer, of its outputs that were 0 for every sample of a batch."""
         for name, share in shares.items():
-            self._suspect(share > DEAD_MAX, name, Finding(
+            self._suspect(share > self._config.dead_share_max, name, Finding(
                 "dead ReLUs",
                 f"{share:.0%} of the outputs of {name} are 0 for every sample",
-                "large steps have pushed its weights to where they get no gradient any more",
-                "half of the learning rate, or a normalisation before it",
+                "large steps have pushed its weights to where they no longer get a gradient",
+                "half the learning rate, or a normalisation layer before it",
             ), is_certain=True)  # fmt: skip
 
     def _on_evaluation(self, loss: float, accuracy: float, samples: int) -> None:
-        """Loss and accuracy on so many held-out samples, of all classes."""
-        noise = _noise(accuracy, samples)
+        """Loss and accuracy on `samples` held-out samples of all classes."""
+        config, chance_loss = self._config, self._chance_loss
+        noise = self._noise(accuracy, samples)
         self._best_held_out = min(self._best_held_out, loss)
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
         own = self._losses.mean
-        is_worse = loss > OVERFIT * self._best_held_out and accuracy + noise < self._best_accuracy
-        knows_own = own < loss / 4 and not self._losses.has_far_to_go
-        self._suspect(is_worse and knows_own and not self._losses.is_pulled, "", Finding(
+        is_worse = loss > config.overfit_loss_ratio * self._best_held_out and accuracy + noise < self._best_accuracy
+        fits_own = own < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
+        self._suspect(is_worse and fits_own and not self._losses.is_non_iid, "", Finding(
             "overfitting",
             f"the accuracy on held-out samples is {accuracy:.1%}, and was {self._best_accuracy:.1%}",
             "the model overfits: it memorises its training samples",
             "a shorter run, a smaller model, or more data" + (", or train.augment" if self._can_augment else ""),
         ))  # fmt: skip
-        is_lost = self._best_held_out < FAR * self._guess < self._guess < loss and own > RISEN * self._guess
-        self._suspect(is_lost and self._losses.is_pulled, "", far_above_best(self._step, loss, self._best_held_out))
-        is_strange = self._is_right_elsewhere(loss) and own > UNKNOWN * max(self._prior, FAR * self._guess)
+        has_forgotten = self._best_held_out < self._learned_loss < chance_loss < loss
+        has_collapsed = has_forgotten and own > config.relapse_share * chance_loss and self._losses.is_non_iid
+        self._suspect(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out))
+        misses_own = own > config.strange_data_entropy_share * max(self._label_entropy, self._learned_loss)
+        is_strange = self._fits_only_held_out(loss) and misses_own
         self._suspect(is_strange, "", _strange_data(f"the loss is {own:.3g} at step {self._step:,}", loss))
 
-    def _is_right_elsewhere(self, held_out: float) -> bool:
-        """Whether the model knows held-out samples far better than this node's own."""
-        return self._knows_others and held_out < min(FAR * self._guess, self._losses.mean / STRANGE)
+    def _noise(self, accuracy: float, samples: int) -> float:
+        """By how much an accuracy that was measured on `samples` samples may be off."""
+        return self._config.accuracy_noise_sigmas * math.sqrt(max(accuracy * (1 - accuracy), 0.01) / max(1, samples))
+
+    def _fits_only_held_out(self, held_out: float) -> bool:
+        """Whether the model fits held-out samples far better than this node's own."""
+        limit = min(self._learned_loss, self._losses.mean / self._config.strange_data_loss_ratio)
+        return self._knows_others and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
-        """Since the last status. distance: of the peers' models from ours, over the length of ours."""
-        total = completed + failed
-        self._suspect(total >= EXCHANGES_MIN and failed > FAILED_MAX * total, "", Finding(
+        """Counts since the last status. distance: of the peers' models from ours, relative to the norm of ours."""
+        config, total = self._config, completed + failed
+        are_failing = total >= config.judged_exchanges_min and failed > config.failed_exchanges_share_max * total
+        self._suspect(are_failing, "", Finding(
             "exchanges fail",
             f"{failed} of the last {total} exchanges failed",
-            "the line is full, or peers come and go",
-            "gossip doctor, or a limit for what a node sends: --upload",
+            "the connection is saturated, or peers keep joining and leaving",
+            "gossip doctor, or a cap on the node's upload: --upload",
         ))  # fmt: skip
-        self._suspect(distance > APART, "", Finding(
+        self._suspect(distance > config.relative_distance_max, "", Finding(
             "apart from the swarm",
             f"its model differs from the others' by {distance:.2g} times its own norm",
             "this node's data contradict the others': wrong labels, or different classes",
-            "look at this node's data: gossip data look DATA",
+            "inspect this node's data: gossip data look DATA",
         ))  # fmt: skip
 
     def _judge(self, layer: Layer, weights: float, gradient: float, update: float, strongest: float) -> None:
         """All are root mean squares. strongest: the gradient of the layer with the largest one."""
-        name = layer.name
-        share, far = update / max(weights, 1e-12), self._losses.has_far_to_go
-        self._suspect(gradient == 0.0 and far, name, Finding(
+        config, name = self._config, layer.name
+        share, is_near_chance = update / max(weights, 1e-12), self._losses.is_near_chance
+        self._suspect(gradient == 0.0 and is_near_chance, name, Finding(
             "a layer does not learn",
             f"{name} gets no gradient",
             "the layers after it output only 0, or nothing depends on it",
-            "look at the layers after it; then start again with half of the learning rate",
+            "check the layers after it, then restart with half the learning rate",
         ), is_certain=True)  # fmt: skip
-        self._suspect(share > UPDATE_MAX, name, Finding(
+        self._suspect(share > config.update_ratio_max, name, Finding(
             "updates too large",
             f"one step changes {name} by {share:.0%} of its weights",
             "the learning rate is too high",
             "a third of the learning rate",
         ))  # fmt: skip
-        is_first = not self._told and not self._has_high_loss  # else the model is broken, and a higher rate no help
-        self._suspect(0 < share < UPDATE_MIN and far and is_first, name, Finding(
+        is_first = not self._reported and not self._has_high_loss  # a higher rate does not help a broken model
+        self._suspect(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
             "updates too small",
             f"one step changes {name} by {share:.1g} of its weights",
             "the learning rate is far too low",
             "ten times the learning rate: gossip lr-find",
         ))  # fmt: skip
-        self._suspect(0 < gradient < VANISHED * strongest and far, name, Finding(
+        self._suspect(0 < gradient < config.vanishing_gradient_ratio * strongest and is_near_chance, name, Finding(
             "vanishing gradients",
-            f"the gradient of {name} is {gradient / max(strongest, 1e-30):.1g} of the strongest layer's",
-            "what the last layers learn does not reach this one",
-            "a normalisation or a residual connection between them",
+            f"the gradient of {name} is {gradient / max(strongest, 1e-30):.1g} times the largest layer gradient",
+            "the gradient of the last layers does not reach this one",
+            "a normalisation layer or a residual connection between them",
         ))  # fmt: skip
-        usual = sorted(layer.gradients)[len(layer.gradients) // 2] if len(layer.gradients) > 4 else math.inf
-        self._suspect(gradient > EXPLODED * usual and far, name, Finding(
+        kept = len(layer.gradients)
+        usual = sorted(layer.gradients)[kept // 2] if kept >= GRADIENTS_KEPT_MIN else math.inf
+        self._suspect(gradient > config.exploding_gradient_ratio * usual and is_near_chance, name, Finding(
             "exploding gradients",
-            f"the gradient of {name} is {gradient / max(usual, 1e-30):.0f} times its usual length",
-            "a step has thrown the model to where the loss is steep",
-            "train.clip = 1.0, or half of the learning rate",
+            f"the gradient of {name} is {gradient / max(usual, 1e-30):.0f} times its usual norm",
+            "a step has taken the model to a steep region of the loss",
+            "train.clip = 1.0, or half the learning rate",
         ))  # fmt: skip
-        layer.gradients = [*layer.gradients[-20:], gradient]
+        layer.gradients = [*layer.gradients, gradient][-GRADIENTS_KEPT_MAX:]
 
     def on_harmful(self, members: Iterable[bytes]) -> None:
-        """Exchanges with these members make the model worse. Each is told of once."""
+        """Exchanges with these members make the model worse. Each is reported once."""
         for name in sorted(member.hex()[:8] for member in members):
-            if name not in self._told:
-                self._told.add(name)
+            if name not in self._reported:
+                self._reported.add(name)
                 self.findings.put(_harmful_member(name))
 
-    def _suspect(self, is_so: bool, name: str, finding: Finding, is_certain: bool = False) -> None:
+    def _suspect(self, is_found: bool, name: str, finding: Finding, is_certain: bool = False) -> None:
         key = finding.kind, name
-        self._suspected[key] = self._suspected.get(key, 0) + 1 if is_so else 0
-        looks = 1 if is_certain else IN_A_ROW
-        if self._suspected[key] >= looks and finding.kind not in self._told:  # of many layers the first
-            self._told.add(finding.kind)
+        self._suspected[key] = self._suspected.get(key, 0) + 1 if is_found else 0
+        needed = 1 if is_certain else self._config.confirmations
+        if self._suspected[key] >= needed and finding.kind not in self._reported:  # only the first such layer
+            self._reported.add(finding.kind)
             self.findings.put(finding)
 
 
@@ -234,27 +238,22 @@ def _strange_data(saw: str, held_out: float) -> Finding:
     return Finding(
         "strange data",
         f"{saw}; on held-out samples it is {held_out:.3g}",
-        "this node's samples contradict the others': wrong labels, or pictures of another kind",
-        "look at this node's data: gossip data look DATA",
+        "this node's samples contradict the others': wrong labels, or a different kind of input",
+        "inspect this node's data: gossip data look DATA",
     )
 
 
 def _harmful_member(name: str) -> Finding:
     return Finding(
         "harmful member",
-        f"exchanges with member {name} make this model worse, so it is hardly followed any more",
-        "that member is broken, has wrong labels, or wants to spoil the run",
-        f"if other members say so too: gossip ban RUN {name}",
+        f"exchanges with member {name} make this model worse, so its updates are now mostly ignored",
+        "that member is broken, has wrong labels, or is attacking the run",
+        f"if other members report the same: gossip ban RUN {name}",
     )
 
 
-def _noise(accuracy: float, samples: int) -> float:
-    """By how much an accuracy on so many samples may be off: three standard deviations."""
-    return 3 * math.sqrt(max(accuracy * (1 - accuracy), 0.01) / max(1, samples))
-
-
-def _sampled(part: slice) -> slice:
-    return slice(part.start, part.stop, max(1, (part.stop - part.start) // SAMPLED))
+def _sampled(part: slice, count: int) -> slice:
+    return slice(part.start, part.stop, max(1, (part.stop - part.start) // count))
 
 
 def _rms(numbers: NDArray[np.float32]) -> float:

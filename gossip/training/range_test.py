@@ -1,4 +1,4 @@
-"""Finds a learning rate by one short training in which the rate grows with every step until the loss diverges.
+"""Finds a learning rate with one short run in which the rate grows with every step until the loss diverges.
 
 The range test of Smith, "Cyclical Learning Rates for Training Neural Networks" (WACV 2017, arXiv 1506.01186).
 Where the loss falls fastest a step gains most; where it diverges the rate is far too high.
@@ -14,16 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.errors import SpecError
+from gossip.training.config import RANGE_TEST_DEFAULTS, RangeTestConfig
 from gossip.training.trainer import Trainer
-
-# The loss has diverged when its running mean is DIVERGED_MULTIPLE times its best, or has lost the share GAIN_LOST_MAX
-# of what it had gained: in a network whose units have died the loss stays at a level that never reaches
-# DIVERGED_MULTIPLE.
-MEAN_DECAY = 0.9  # decay of the running mean, per step: it covers about ten steps
-DIVERGED_MULTIPLE = 4.0
-GAIN_LOST_MAX = 0.75
-GAIN_MIN = 0.05  # least gain that counts as learning and not as noise, as a share of the first loss
-SMOOTH_DECADES = 0.1  # standard deviation of the Gaussian that smooths the curve, in decades of the rate
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -52,10 +44,15 @@ def growing_rates(lowest: float, highest: float, steps: int) -> list[float]:
     return [lowest * (highest / lowest) ** (step / (steps - 1)) for step in range(steps)]
 
 
-def range_test(trainer: Trainer, rates: Sequence[float], on_step: Callable[[int, float], None]) -> Curve:
+def range_test(
+    trainer: Trainer,
+    rates: Sequence[float],
+    on_step: Callable[[int, float], None],
+    config: RangeTestConfig = RANGE_TEST_DEFAULTS,
+) -> Curve:
     """Train one step at each rate, in order, until the loss diverges. on_step(steps done, loss): called after each."""
     losses: list[float] = []
-    monitor = _LossMonitor()
+    monitor = _LossMonitor(config)
     has_diverged = False
     for loss in _losses(trainer, rates):
         losses.append(loss)
@@ -63,7 +60,7 @@ def range_test(trainer: Trainer, rates: Sequence[float], on_step: Callable[[int,
         if has_diverged := monitor.has_diverged(loss):
             break
     done = np.array(rates[: len(losses)])
-    return Curve(done, np.array(losses), smooth(done, losses), float(done[-1]) if has_diverged else None)
+    return Curve(done, np.array(losses), smooth(done, losses, config), float(done[-1]) if has_diverged else None)
 
 
 def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
@@ -76,7 +73,8 @@ def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
 class _LossMonitor:
     """Detects divergence from a running mean of the loss."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: RangeTestConfig) -> None:
+        self._config = config
         self._sum = self._weight = 0.0
         self._first = math.nan
         self._best = math.inf
@@ -84,34 +82,38 @@ class _LossMonitor:
     def has_diverged(self, loss: float) -> bool:
         if not math.isfinite(loss):
             return True
-        self._sum = MEAN_DECAY * self._sum + (1 - MEAN_DECAY) * loss
-        self._weight = MEAN_DECAY * self._weight + (1 - MEAN_DECAY)
+        config, decay = self._config, self._config.mean_decay
+        self._sum = decay * self._sum + (1 - decay) * loss
+        self._weight = decay * self._weight + (1 - decay)
         mean = self._sum / self._weight
         if math.isnan(self._first):
             self._first = mean
         self._best = min(self._best, mean)
         gain = self._first - self._best
-        has_learnt = gain > 2 * GAIN_MIN * self._first
-        return mean > DIVERGED_MULTIPLE * self._best or (has_learnt and mean > self._best + GAIN_LOST_MAX * gain)
+        has_learned = gain > 2 * config.gain_share_min * self._first
+        has_relapsed = has_learned and mean > self._best + config.gain_lost_share_max * gain
+        return mean > config.diverged_loss_ratio * self._best or has_relapsed
 
 
-def smooth(rates: NDArray[np.float64], losses: Sequence[float]) -> NDArray[np.float64]:
+def smooth(
+    rates: NDArray[np.float64], losses: Sequence[float], config: RangeTestConfig = RANGE_TEST_DEFAULTS
+) -> NDArray[np.float64]:
     """float64[steps]: each loss averaged with neighbours on both sides, so that the curve does not lag behind the rate.
 
-    Losses are cut at twice the first one: those after divergence would drown their neighbours.
+    Losses are clipped at twice the first one: those after divergence would drown their neighbours.
     """
     ceiling = 2 * losses[0] if math.isfinite(losses[0]) else 1.0
     bounded = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
     at = np.log10(rates)
-    weights = np.exp(-0.5 * ((at[:, None] - at[None, :]) / SMOOTH_DECADES) ** 2)
+    weights = np.exp(-0.5 * ((at[:, None] - at[None, :]) / config.smoothing_decades) ** 2)
     return (weights @ bounded) / weights.sum(axis=1)
 
 
-def suggest(curve: Curve) -> Suggestion:
+def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Suggestion:
     """A rate to train with, and the reason for it."""
     lowest = int(curve.smoothed.argmin())
     gain = float(curve.smoothed[0] - curve.smoothed[lowest])
-    if lowest < 2 or gain < GAIN_MIN * curve.smoothed[0]:
+    if lowest < 2 or gain < config.gain_share_min * curve.smoothed[0]:
         return Suggestion(None, None, "the loss never fell: try more steps, a lower first rate, or another model")
     slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: lowest + 1]
     steepest = float(curve.rates[int(slopes.argmin())])
@@ -119,7 +121,7 @@ def suggest(curve: Curve) -> Suggestion:
     if curve.diverged_at is None:
         highest = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
         return Suggestion(steepest, steepest, f"{fell}; {highest}")
-    # The larger of the steepest rate and a tenth of the diverging one. In each of nine trainings (MNIST and glyphs, mlp
+    # The larger of the steepest rate and a tenth of the diverging one. In each of nine runs (MNIST and glyphs, mlp
     # and lenet, momentum 0.9 and 0; AdamW) it was within a factor of 2.4 of the best of seven rates. The steepest rate
     # alone was up to 8 times too low.
     tenth = curve.diverged_at / 10

@@ -13,12 +13,13 @@ from gossip.errors import PeerError
 from gossip.spec import from_table
 from gossip.training.audit import Claims, Judge, Verdict
 from gossip.training.building import model_of
+from gossip.training.config import AuditConfig
 from gossip.training.trainer import Trainer
 from gossip.training.work_log import WorkLog
 
 KEY, OTHER_KEY = b"\x01" * 32, b"\x02" * 32
 STEPS, BATCH, NUMBER = 2_400, 16, 5
-AUDITS = 20  # within which a liar is named
+AUDITS = 20  # within which a cheater is caught
 EXPERIMENT = from_table(
     {
         "data": {"recipe": "glyphs", "shards": 2},
@@ -36,7 +37,7 @@ def judge() -> Judge:
 
 @pytest.fixture(scope="module")
 def work() -> Work:
-    """What a member shows that has trained alone, with two threads: the judge has one."""
+    """The work of a member that has trained alone, with two threads; the judge uses one."""
     dataset, shard = load_dataset(EXPERIMENT.recipe), 1
     indices = EXPERIMENT.indices_of(shard, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
@@ -57,7 +58,7 @@ def judged(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdi
 
 
 def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
-    """Also after its way over the wire, where the parameters lose 8 of their bits."""
+    """Also after encoding, in which the parameters lose 8 of their bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
     found = judged(judge, decode_work(body, judge.parameters, NUMBER))
@@ -65,14 +66,14 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     assert found.figures["gradient_cosine"] > 0.9999 and found.figures["loss_correlation"] > 0.5
 
 
-def test_work_on_other_samples_is_not(judge: Judge, work: Work) -> None:
+def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     """A copy of another member's: the samples of a step follow from one's own key."""
     found = judged(judge, work, OTHER_KEY)
     assert found.found == "unsound" and "its gradient is not" in found.why, found
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
-    """As of a member that works only when it is asked. One audit may leave it open, but no one takes it for sound."""
+    """A member that works only when it is audited. One audit may be unclear, but none finds it sound."""
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
         found = judged(judge, replace(work, losses=losses))
@@ -82,7 +83,7 @@ def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, wo
     assert "did not make its steps" in found.why, found
 
 
-def test_who_claims_more_than_it_shows_is_named(judge: Judge, work: Work) -> None:
+def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -> None:
     assert judged(judge, work, samples=STEPS * BATCH + 1).found == "unsound"
     assert judged(judge, replace(work, shard=2)).found == "unsound"
     assert judged(judge, replace(work, batches=work.batches * 2)).found == "unsound"
@@ -95,9 +96,22 @@ def test_what_could_have_been_made_up_is_not_believed(judge: Judge, work: Work) 
     late = judged(judge, work, samples_per_s=speed, answer_s=0.6)
     assert late.found == "unclear" and "took 0.6 s to answer" in late.why
     restarted = judged(judge, replace(work, losses=work.losses[-500:], batches=work.batches[-500:]))
-    assert restarted.found == "unclear" and "started again 500 steps ago" in restarted.why
+    assert restarted.found == "unclear" and "restarted 500 steps ago" in restarted.why
     ahead = judged(judge, work, samples=0, samples_per_s=1.0)
-    assert ahead.found == "unclear" and "has told the swarm of 0" in ahead.why
+    assert ahead.found == "unclear" and "reported only 0" in ahead.why
+
+
+@pytest.mark.parametrize(
+    ("config", "why"),
+    [
+        (AuditConfig(comparable_steps_min=STEPS), "too few to tell"),
+        (AuditConfig(sampled_steps=32, sampled_steps_in_doubt=32, genuine_sigmas=6.0), "match its samples poorly"),
+    ],
+)
+def test_a_stricter_config_leaves_honest_work_unclear(work: Work, config: AuditConfig, why: str) -> None:
+    judge = Judge(EXPERIMENT, model_of(EXPERIMENT), load_dataset(EXPERIMENT.recipe), np.random.default_rng(1), config)
+    found = judged(judge, work)
+    assert found.found == "unclear" and why in found.why, found
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
@@ -111,8 +125,8 @@ def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
         decode_work(body, dim + 1, NUMBER)
 
 
-def test_of_a_large_model_a_part_of_the_gradient_is_shown() -> None:
-    """Another one in each audit."""
+def test_a_large_model_shows_part_of_its_gradient() -> None:
+    """A different part in each audit."""
     seen = [range(1_000_000)[shown_of(1_000_000, number)] for number in range(70)]
     assert max(map(len, seen)) <= 1 << 14
     assert len(set().union(*seen)) == 1_000_000

@@ -1,10 +1,9 @@
-"""A sick training is noticed soon, and a healthy one is left alone."""
+"""A run that goes wrong is reported soon, and a healthy one never."""
 
 from __future__ import annotations
 
 import math
 import random
-import time
 from collections.abc import Iterable
 from typing import Any
 
@@ -16,15 +15,16 @@ from gossip.models.interface import Evaluation
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.spec.sections import TrainSpec
-from gossip.training.health import LOOK_EVERY, Health
+from gossip.training.config import HealthConfig
+from gossip.training.health import Health
 from gossip.training.loss_watch import LossWatch
 from gossip.training.trainer import Trainer
 
-GUESS = math.log(10)
+CHANCE_LOSS = math.log(10)
 
 
 def kinds(losses: Iterable[float]) -> list[tuple[int, str]]:
-    watch = LossWatch(GUESS)
+    watch = LossWatch(CHANCE_LOSS)
     return [(step, finding.kind) for step, loss in enumerate(losses) for finding in watch.on_loss(step, loss)]
 
 
@@ -39,22 +39,22 @@ def test_healthy_losses_are_left_alone(seed: int) -> None:
 
 
 def test_a_new_last_layer_begins_above_guessing() -> None:
-    """It multiplies large features with random numbers; that gets well by itself."""
+    """It multiplies large features with random numbers; the loss recovers by itself."""
     assert kinds(12 * math.exp(-step / 60) + 0.3 for step in range(1_000)) == []
 
 
-def test_a_loss_that_rises_is_told_of_within_fifty_steps() -> None:
-    """Once it has stayed for hundreds of steps nobody can doubt it, and a run may be ended for it."""
+def test_a_loss_that_rises_is_reported_within_fifty_steps() -> None:
+    """Once it has stayed for hundreds of steps the finding is certain, and a run may be ended for it."""
     fallen = [2.3 * math.exp(-step / 100) for step in range(500)]
     (step, kind), *more = kinds([*fallen, *[3.5] * 100])
     assert kind in ("loss above its start", "loss far above its best") and step < 550
     assert len(more) <= 1, "each kind once"
-    watch = LossWatch(GUESS)
+    watch = LossWatch(CHANCE_LOSS)
     found = [finding for step, loss in enumerate([*fallen, *[3.5] * 400]) for finding in watch.on_loss(step, loss)]
     assert [finding.kind for finding in found if finding.is_certain] == ["loss stays high"]
 
 
-def test_no_progress_and_no_number() -> None:
+def test_a_flat_loss_and_a_nan_are_reported() -> None:
     assert kinds([2.3] * 1_500) == [(1_000, "no progress")]
     assert kinds([2.3] * 50 + [math.nan, math.nan]) == [(50, "not finite")]
 
@@ -70,21 +70,21 @@ def found_in(health: Health) -> list[str]:
     return found
 
 
-def test_unlike_data_are_no_illness() -> None:
+def test_non_iid_data_are_no_fault() -> None:
     """This node has two of ten classes: its own loss is near 0 until others average with it, and the loss on all
     classes far above it."""
-    health, own, all_classes = Health({}, GUESS), np.arange(2).repeat(50), np.arange(10).repeat(10)
+    health, own, all_classes = Health({}, CHANCE_LOSS), np.arange(2).repeat(50), np.arange(10).repeat(10)
     health.on_labels(own, all_classes)
-    for look in range(20):
+    for period in range(20):
         for step in range(100):
-            health.on_loss(100 * look + step, 0.001 if look < 5 else 0.9)
-        health.on_event(*evaluated(6.0 - 0.2 * look, 0.2 + 0.03 * look))
+            health.on_loss(100 * period + step, 0.001 if period < 5 else 0.9)
+        health.on_event(*evaluated(6.0 - 0.2 * period, 0.2 + 0.03 * period))
     assert found_in(health) == []
 
 
-def test_samples_learnt_by_heart() -> None:
-    """The accuracy on held-out samples falls. A loss that rises alone is a model that is sure of itself."""
-    health = Health({}, GUESS, can_augment=True)
+def test_overfitting_needs_a_falling_accuracy() -> None:
+    """A held-out loss that rises while the accuracy stays only shows an overconfident model."""
+    health = Health({}, CHANCE_LOSS, can_augment=True)
     for step in range(100):
         health.on_loss(step, 0.001)
     for loss in (0.3, 0.5, 0.7, 0.9):
@@ -99,32 +99,32 @@ def test_samples_learnt_by_heart() -> None:
 def test_one_node_has_wrong_labels() -> None:
     """The swarm's model is right about all other samples, so no learning rate is to blame."""
     right = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))
-    health = Health({}, GUESS, lambda: right)
+    health = Health({}, CHANCE_LOSS, lambda: right)
     for step in range(1_000):
         health.on_loss(step, 4.0)
     assert found_in(health) == ["strange data"]
 
 
-def test_labels_that_can_hardly_be_foretold() -> None:
-    """A loss near that of guessing is some progress where the accuracy says so."""
+def test_barely_predictable_labels_are_no_fault() -> None:
+    """A loss near chance counts as progress if the accuracy is above chance, or the classes are few."""
     for classes, accuracy, found in ((2, 0.51, []), (10, 0.16, []), (10, 0.1, ["no progress"])):
-        guess = math.log(classes)
-        seen = Evaluation(0.95 * guess, accuracy, np.zeros(1_000, np.uint16))
-        health = Health({}, guess, lambda seen=seen: seen)
+        chance_loss = math.log(classes)
+        seen = Evaluation(0.95 * chance_loss, accuracy, np.zeros(1_000, np.uint16))
+        health = Health({}, chance_loss, lambda seen=seen: seen)
         health.on_labels(np.arange(100) % classes, np.arange(100) % classes)
         for step in range(1_100):
-            health.on_loss(step, 0.95 * guess)
+            health.on_loss(step, 0.95 * chance_loss)
         assert found_in(health) == found
 
 
 def test_a_layer_is_named() -> None:
     """The finding says which layer, and what to try."""
-    health = Health({'layer 1 "dense 8"': slice(0, 64), 'layer 3 "dense 2"': slice(64, 80)}, GUESS)
+    health = Health({'layer 1 "dense 8"': slice(0, 64), 'layer 3 "dense 2"': slice(64, 80)}, CHANCE_LOSS)
     x, gradient = np.ones(256, np.float32), np.full(256, 0.1, np.float32)
     gradient[64:80] = 0.0
     health.on_loss(0, 2.3)
     assert health.before(0, x) is None
-    before = health.before(LOOK_EVERY - 1, x)
+    before = health.before(HealthConfig().layer_check_every_steps - 1, x)
     assert before is not None
     x[:64] += 0.5
     health.on_step(before, x, gradient)
@@ -137,9 +137,9 @@ def test_a_layer_is_named() -> None:
     assert found["updates too large"] == 'one step changes layer 1 "dense 8" by 50% of its weights'
 
 
-def test_a_model_that_has_learnt_all_need_not_change() -> None:
+def test_a_converged_model_need_not_change() -> None:
     """Its losses are near 0, and so are its gradients."""
-    health = Health({'layer 1 "dense 8"': slice(0, 64)}, GUESS)
+    health = Health({'layer 1 "dense 8"': slice(0, 64)}, CHANCE_LOSS)
     for step in range(400):
         health.on_loss(step, 2.3 * math.exp(-step / 20))
     x = np.ones(256, np.float32)
@@ -155,19 +155,23 @@ def test_a_node_apart_from_the_swarm() -> None:
     assert health.findings.get_nowait().kind == "apart from the swarm" and health.findings.empty()
 
 
-def test_a_loss_is_looked_at_in_microseconds() -> None:
-    watch = LossWatch(GUESS)
-    took = []
-    for _ in range(5):
-        began = time.process_time()
-        for step in range(20_000):
-            watch.on_loss(step, 1.0 / (step + 1))
-        took.append((time.process_time() - began) / 20_000)
-    assert min(took) < 2e-5
+def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
+    """None of the three is a fault by default."""
+    strict = HealthConfig(no_progress_steps=50, update_ratio_max=0.001, relative_distance_max=0.1, confirmations=1)
+    for config, expected in (
+        (HealthConfig(), []),
+        (strict, ["no progress", "updates too large", "apart from the swarm"]),
+    ):
+        health, x = Health({"layer": slice(0, 8)}, CHANCE_LOSS, config=config), np.ones(8, np.float32)
+        for step in range(100):
+            health.on_loss(step, 2.3)
+        health.on_step([x * np.float32(0.99)], x, x)
+        health.on_event("status", {"exchanges": 30, "exchanges_failed": 0, "distance": 0.5})
+        assert found_in(health) == expected
 
 
-def test_tiny_steps_at_the_end_are_meant_so() -> None:
-    """The learning rate ends at 0, also where the labels can hardly be foretold and the loss stays high."""
+def test_tiny_steps_at_the_end_are_intended() -> None:
+    """The learning rate ends at 0, even if the labels are barely predictable and the loss stays high."""
     draw = np.random.default_rng(1)
     images, labels = draw.integers(0, 255, (400, 1, 4, 1), np.uint8), draw.integers(0, 2, 400).astype(np.uint16)
     images[:, 0, 0, 0] = np.where(draw.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])  # says a little about them

@@ -1,4 +1,4 @@
-"""The learning-rate test suggests a rate that trains, knows when a loss flies apart, and says when it cannot tell."""
+"""The learning-rate test suggests a rate that trains, detects divergence, and says when it cannot tell."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from gossip.data.store import load_dataset
 from gossip.errors import SpecError
 from gossip.spec import load
 from gossip.training.building import all_of_the_sample, lone_trainer
+from gossip.training.config import RangeTestConfig
 from gossip.training.range_test import Curve, growing_rates, range_test, smooth, suggest
 from gossip.training.trainer import Trainer
 
@@ -33,11 +34,11 @@ def curve_of(losses: list[float], diverged_at: float | None) -> Curve:
 
 def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_path: Path) -> None:
     """The whole point, with a real network."""
-    told: list[int] = []
-    curve = range_test(trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: told.append(done))
+    reported: list[int] = []
+    curve = range_test(trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
     found = suggest(curve)
     assert found.rate is not None and curve.diverged_at is not None and 0.02 < found.rate < 0.4
-    assert told == list(range(1, len(curve.rates) + 1)) and len(told) < len(RATES)
+    assert reported == list(range(1, len(curve.rates) + 1)) and len(reported) < len(RATES)
 
     def accuracy_with(rate: float) -> float:
         alone = trainer(tmp_path, rate)
@@ -99,6 +100,15 @@ def test_what_counts_as_diverged(ending: list[float], is_seen: bool) -> None:
     curve = range_test(Playback(losses), RATES[: len(losses)].tolist(), lambda done, loss: None)  # type: ignore[arg-type]
     assert (curve.diverged_at is not None) == is_seen
     assert np.isfinite(curve.smoothed).all()
+
+
+def test_the_config_sets_what_counts_as_diverged_and_as_learning() -> None:
+    """By default this curve does not diverge, and yields a rate."""
+    losses = [2.3] * 30 + np.linspace(2.3, 0.8, 100).tolist() + [1.2] * 50
+    for config, is_default in (RangeTestConfig(), True), (RangeTestConfig(diverged_loss_ratio=1.2), False):
+        curve = range_test(Playback(losses), RATES[: len(losses)].tolist(), lambda done, loss: None, config)  # type: ignore[arg-type]
+        assert (curve.diverged_at is None) == is_default
+    assert suggest(curve).rate is not None and suggest(curve, RangeTestConfig(gain_share_min=0.9)).rate is None
 
 
 @pytest.mark.parametrize(("lowest", "highest"), [(0.0, 1.0), (1.0, 0.1), (1e-3, math.inf), (math.nan, 1.0)])
