@@ -1,6 +1,6 @@
 """How many bytes does each training method send, and what accuracy do its nodes reach?
 
-All methods run in the simulator (`gossip simulate`, analysis/baselines), with the same nodes, shards, lines and
+All methods run in the simulator (`gossip simulate`, analysis/baselines), with the same nodes, shards, links and
 learning rates. Training is real, and every byte counts that a socket would carry. The accuracy of a method is that of
 its nodes' own models on all held-out samples: the mean of all seeds, at the best of the learning rates.
 
@@ -13,7 +13,7 @@ fastest. So a message that takes one step crosses a country, and one that takes 
 
     python analysis/bytes_to_accuracy.py --json [--quick] [--nodes 8] [--steps 400]
         [--splits iid "dirichlet(0.3)"] [--model mnist-lenet] [--delays 1] [--seeds 1 2 3]
-        [--methods gossip allreduce fp32-pairs-H8 local-sgd-H32] [--optimizer adamw] [--rates .03 .05 .1]
+        [--methods gossip allreduce fp32-pairs-H8 local-sgd-H32] [--optimizer adamw] [--rates 0.03 0.05 0.1]
 
 "gossip" exchanges as often and as much as each node decides; "gossip-H8-f0.5" half of the model every 8 steps.
 """
@@ -150,8 +150,10 @@ def play(setting: Setting, seed: int, rate: float) -> Played:
         learning_rate=rate,
         optimizer=setting.optimizer,
     )
-    looks = [(look.node, look.steps, look.accuracy) for look in result.looks]
-    return Played(setting, rate, result.accuracy, statistics.fmean(result.bytes_sent), _steps_to_target(looks, setting))
+    scores = [(score.node, score.steps, score.accuracy) for score in result.scores]
+    return Played(
+        setting, rate, result.accuracy, statistics.fmean(result.bytes_sent), _steps_to_target(scores, setting)
+    )
 
 
 def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
@@ -165,18 +167,18 @@ def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
             together=True,
             folder=folder,
         )
-        looks = [
+        scores = [
             (int(event["node"][1:]), event["step"], event["accuracy"])
             for event in read_events(run.folder / "events.jsonl", names=("evaluated",))
         ]
     accuracies = tuple(node["accuracy"] for node in run.nodes if node["id"] in run.result["survivors"])
     sent = sum(node["bytes_sent"] for node in run.nodes) / setting.nodes
-    return Played(setting, rate, accuracies, sent, _steps_to_target(looks, setting))
+    return Played(setting, rate, accuracies, sent, _steps_to_target(scores, setting))
 
 
-def _steps_to_target(looks: list[tuple[int, int, float]], setting: Setting) -> float | None:
+def _steps_to_target(scores: list[tuple[int, int, float]], setting: Setting) -> float | None:
     first: dict[int, int] = {}
-    for node, steps, accuracy in looks:
+    for node, steps, accuracy in scores:
         if accuracy >= TARGET:
             first[node] = min(steps, first.get(node, steps))
     return statistics.fmean(first.values()) if len(first) == setting.nodes else None

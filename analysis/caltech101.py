@@ -54,7 +54,7 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
     table = suggested(prepared(source, Wishes(size=(SIDE, SIDE))), "caltech101", NODES)
     if name == "autograd":
         table["model"] = {"preset": "autograd-convnet"}
-        table["train"]["learning_rate"] = 0.003  # it has no normalisation: at .02 the loss overflows
+        table["train"]["learning_rate"] = 0.003  # it has no normalisation: at 0.02 the loss overflows
     return table
 
 

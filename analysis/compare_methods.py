@@ -59,7 +59,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--steps", type=int, default=400, help="of each node")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--preset", choices=PRESETS, default="lan", help="lines, distances and speeds")
+    parser.add_argument("--preset", choices=PRESETS, default="lan", help="links, distances and speeds")
     parser.add_argument("--step", metavar="TIME", help='what a step takes the median node, such as "10ms"; [modelled]')
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     try:

@@ -4,7 +4,7 @@ Four nodes train an MLP 784-128-10 on MNIST. Each sees only three of the ten cla
 none of them passes 32 %. They step in turn in one process, with a NumPy model and the package's own Mixer. What counts
 is the final model of the worst node. Payloads are not encoded, since the codec is lossless and has its own tests.
 
-    python analysis/exchange_convergence.py --every 4 8 --blocks .25 .5 --rate .05 --steps 1000 2000
+    python analysis/exchange_convergence.py --every 4 8 --blocks 0.25 0.5 --rate 0.05 --steps 1000 2000
     python analysis/exchange_convergence.py --every 2 4 --momentum off on --seed 1 2 3
 """
 

@@ -6,8 +6,8 @@
 Rows are compared within a world: the same model, data split, number of nodes and conditions. The picture has a panel
 for each world in which several methods were played. A line joins the results of one family of methods, from frequent
 exchanges to rare ones. The dashed line is the accuracy of nodes that send nothing; where it is far below, a note says
-it. "times" says how many times fewer bytes a method sends than the one that sends most, which is all-reduce where it
-was played.
+it. The column "times" says how many times fewer bytes a method sends than the one that sends most, which is all-reduce
+where it was played.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ model to a partner, by one of these rules:
 The rules take turns, seed by seed. Accuracy is the mean over the nodes' own models on all held-out samples.
 
     python analysis/regions.py [--regions 2 4] [--splits iid non-iid] [--rules any near half]
-        [--how-often .25] [--seeds 1 2 3] [--nodes 16] [--steps 300] [--data-dir FOLDER]
+        [--how-often 0.25] [--seeds 1 2 3] [--nodes 16] [--steps 300] [--data-dir FOLDER]
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ from gossip.sim.swarm import SimSwarm
 
 STEP_S, BATCH, RATE, STD = 0.02, 32, 0.05, (0.30811,)
 EVERY_STEPS, BLOCKS = 8, 0.4
-LOOKS = 4  # evaluations per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send
+EVALUATIONS = (
+    4  # evaluations per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send
+)
 SPLITS, RULES = ("iid", "unlike regions"), ("any", "near", "half")
 
 
@@ -140,7 +142,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=300, help="of each node")
     parser.add_argument("--data-dir", default="", help="a folder that holds the data files")
     options = parser.parse_args()
-    progress.LOOKS = LOOKS
+    progress.LOOKS = EVALUATIONS
     print("| regions | data | partners | accuracy | worst node | MB between regions | saved | MB in all |")
     print("|---|---|---|---|---|---|---|---|", flush=True)
     for regions, split in itertools.product(options.regions, options.splits):

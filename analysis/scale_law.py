@@ -3,7 +3,7 @@
 Runs the shipped protocol in virtual time, without training. All nodes know each other and exchange once a second; a
 message takes 10 ms.
 
-    control    bytes per second that a node sends beside exchanges: probes, news, heartbeats, changes of links
+    control    bytes per second that a node sends apart from exchanges: probes, news, heartbeats, changes of links
     crash      seconds until 99 % of the living nodes take a killed one for dead, the median of several crashes
     deaths     false ones that a node sees in a day, where every node pauses for 2 s once a minute
     storm      seconds until half, and until all, of 100 newcomers train who join 20 nodes within one second

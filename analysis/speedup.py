@@ -11,13 +11,14 @@ Two questions, and the law that goes with each:
 
 "As far" is the accuracy that one node reaches after the experiment's number of passes over that data. Every time is
 that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs of several lengths are
-played, each at the best of several learning rates: many nodes bear a higher one, since their mean is less noisy. The
-time to an accuracy is interpolated between these runs.
+played, each at the best of several learning rates: many nodes tolerate a higher one, since their mean is less noisy.
+The time to an accuracy is interpolated between these runs.
 
-Lines and exchanges are a part of s. The larger part is that steps taken at the same time add less than steps taken one
+Links and exchanges are a part of s. The larger part is that steps taken at the same time add less than steps taken one
 after the other. The easier the task and the larger the batch, the more this costs.
 
-SPEC is any experiment. Its data is dealt evenly to the nodes, and --samples makes its runs shorter, for a quick answer.
+SPEC is any experiment. Its data is split evenly among the nodes, and --samples makes its runs shorter, for a quick
+answer.
 Without SPEC: drawn digits and a small network in batches of 8. Its steps count as 20 ms, as those of a larger network
 would take. That takes some two minutes.
 """
@@ -280,7 +281,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("spec", nargs="?", type=Path, help="an experiment file  [drawn digits]")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 4, 8])
-    parser.add_argument("--preset", choices=PRESETS, default="lan", help="lines, distances and speeds")
+    parser.add_argument("--preset", choices=PRESETS, default="lan", help="links, distances and speeds")
     parser.add_argument("--step", metavar="TIME", help='what a step takes the median node, such as "10ms"')
     parser.add_argument("--samples", type=int, help="that one node trains on, instead of the experiment's")
     parser.add_argument("--seed", type=int, default=1)

@@ -4,8 +4,8 @@
         [--away 48] [--hour-s 10] [--steps 15] [--seed 1]
 
 Simulated nodes behind home routers (the preset "home") train MNIST, each on a shard of its own with labels by
-Dirichlet(0.3). Only the owner's node is always there. A volunteer stays and is away for drawn times, --online and
---away hours on average, and comes back with what it has saved. One in five leaves without a word. For comparison, as
+Dirichlet(0.3). Only the owner's node is always there. A volunteer stays and is away for random times, --online and
+--away hours on average, and comes back with what it has saved. One in five leaves without notice. For comparison, as
 many machines as are there on average stay all the time, and hold all data between them.
 
 Days of heartbeats would take hours to simulate, so an hour lasts --hour-s virtual seconds, in which a median node makes
@@ -40,7 +40,7 @@ from gossip.training.warmup import warm_up
 
 HOME, OWNER, BATCH = PRESETS["home"], "0", 32
 SILENT = 0.2  # share of visits that end as a crash does
-LOOKS, LOOKED_AT = 18, 6  # how often accuracy is measured, and on how many of the nodes that train
+EVALUATIONS, EVALUATED_NODES = 18, 6  # how often accuracy is measured, and on how many of the nodes that train
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +85,10 @@ class Crowd:
     def play(self) -> Iterator[Point]:
         """Until the owner's node has ended, or three times the hours have passed."""
         swarm, given, owner = self._swarm, self._given, self._swarm.nodes[OWNER]
-        for _ in range(3 * LOOKS):
-            is_over = swarm.run(given.hours * given.hour_s / LOOKS, lambda: not owner.alive)
+        for _ in range(3 * EVALUATIONS):
+            is_over = swarm.run(given.hours * given.hour_s / EVALUATIONS, lambda: not owner.alive)
             there = [node.name for node in swarm.alive() if node.node.phase in (Phase.TRAINING, Phase.SETTLING)]
-            some = [OWNER] if is_over else self._draw.sample(there, min(len(there), LOOKED_AT))
+            some = [OWNER] if is_over else self._draw.sample(there, min(len(there), EVALUATED_NODES))
             accuracy = statistics.fmean(self._trainers[name].evaluate(full=True).accuracy for name in some)
             sent = sum(node.ledger.total_bytes("sent") for node in swarm.nodes.values())
             point = Point(swarm.world.now() / given.hour_s, len(there), len(swarm.nodes), accuracy, sent / 1e6)

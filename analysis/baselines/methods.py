@@ -29,7 +29,8 @@ PERIODIC: dict[str, Callable[[Node, int], Life]] = {
     "fp32-pairs-H*": partial(pairs, packing=FP32),
     "fp32-pairs-H*-m": partial(pairs, packing=FP32, with_momentum=True),
     "int8-pairs-H*": partial(pairs, packing=INT8),
-    # Tried with mnist-mlp.toml, 8 nodes, 400 steps: a pull of .2, .4, .7, 1 for signs, of .03, .06, .1, .15 for top-k.
+    # Tried with mnist-mlp.toml, 8 nodes, 400 steps: a pull of 0.2, 0.4, 0.7, 1 for signs, of 0.03, 0.06, 0.1, 0.15 for
+    # top-k.
     "choco-sign-H*": partial(choco, packing=SIGNS, pull=1.0),
     "choco-topk-H*": partial(choco, packing=TOP, pull=0.06),
     "noloco-H*": noloco,

@@ -13,7 +13,7 @@ import random
 import numpy as np
 from baselines.swarm import Life, Node
 
-# A momentum of .3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
+# A momentum of 0.3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 from baselines.methods import method_of
-from baselines.swarm import BaselineSwarm, Look
+from baselines.swarm import BaselineSwarm, Score
 from baselines.task import Task
 
 from gossip.sim.conditions import PRESETS, Conditions
@@ -21,7 +21,7 @@ class Result:
     accuracy: tuple[float, ...]  # of its own model at the end, a fraction of all held-out samples
     bytes_sent: tuple[int, ...]  # over the wire: framing, handshakes and heartbeats included
     seconds: float  # of virtual time, until the last node had taken its steps
-    looks: tuple[Look, ...]  # evaluations during the run, in order of time
+    scores: tuple[Score, ...]  # evaluations during the run, in order of time
 
 
 def run(
@@ -50,5 +50,5 @@ def run(
         accuracy=tuple(task.accuracy(node.learner.x) for node in swarm.nodes),
         bytes_sent=tuple(node.mailbox.ledger.total_bytes("sent") for node in swarm.nodes),
         seconds=seconds,
-        looks=tuple(swarm.looks),
+        scores=tuple(swarm.scores),
     )

@@ -42,7 +42,7 @@ Method = Callable[[Node], Life]
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Score:
     """An evaluation of one node's own model, after so many steps."""
 
     node: int
@@ -53,13 +53,13 @@ class Look:
 
 
 class BaselineSwarm:
-    """One swarm. Shards, sample orders, lines and speeds are drawn as `gossip simulate` draws them."""
+    """One swarm. Shards, sample orders, links and speeds are drawn as `gossip simulate` draws them."""
 
     def __init__(
         self, task: Task, conditions: Conditions, *, nodes: int, steps: int, seed: int, evaluate_every: int = 0
     ) -> None:
         """steps: of each node. evaluate_every: steps from one evaluation of a node to the next; 0 for none."""
-        self.looks: list[Look] = []
+        self.scores: list[Score] = []
         self._task, self._evaluate_every = task, evaluate_every
         self._world = World(seed)
         self._network = Network(self._world, replace(conditions.network(), loss=0.0, link_life_s=math.inf))
@@ -120,4 +120,4 @@ class BaselineSwarm:
         self._network.settle(key_of(node.number))
         accuracy = self._task.accuracy(node.learner.x, EVALUATION_SAMPLES)
         sent = node.mailbox.ledger.total_bytes("sent")
-        self.looks.append(Look(node.number, node.learner.steps, sent, self._world.now(), accuracy))
+        self.scores.append(Score(node.number, node.learner.steps, sent, self._world.now(), accuracy))

@@ -32,7 +32,7 @@ from gossip.data.sources.preparing import Wishes, plan, prepare, recipe_of
 from gossip.observe import read_events
 from gossip.spec.experiment import recipe_to_toml
 
-LINE, LINE_BYTES_PER_S = "10mbit", 1_250_000
+LINK, LINK_BYTES_PER_S = "10mbit", 1_250_000
 SWARM, SWARM_LINE = 8, "50mbit"
 PORT = 8000
 GOSSIP = [sys.executable, "-m", "gossip"]
@@ -53,16 +53,16 @@ threads = 1
 
 def arrival(source: Path, samples: int = 5_000_000) -> dict[str, Any]:
     """One node behind 10 mbit/s: its data comes from a web server, or is there from the start."""
-    with _served(source, 2, LINE) as (folder, (origin, node)):
+    with _served(source, 2, LINK) as (folder, (origin, node)):
         size = _bytes_in(folder / "data")
         local = _run(node, folder, "local", folder / "data" / RECIPE, samples, "--data-dir", folder / "data")
         arriving = _run(node, folder, "arriving", _recipe_of(folder, origin), samples)
-    slower_s = max(size / LINE_BYTES_PER_S, local["seconds"])
+    slower_s = max(size / LINK_BYTES_PER_S, local["seconds"])
     return {
         "first_step_share": round(arriving["bytes_at_first_step"] / size, 4),
         "accuracy_from_the_start": local["accuracy"],
         "accuracy_arriving": arriving["accuracy"],
-        "download_s": round(size / LINE_BYTES_PER_S, 1),
+        "download_s": round(size / LINK_BYTES_PER_S, 1),
         "training_s": round(local["seconds"], 1),
         "arriving_s": round(arriving["seconds"], 1),
         "total_ratio": round(arriving["seconds"] / slower_s, 3),
@@ -96,7 +96,7 @@ def swarm(source: Path) -> dict[str, Any]:
 
 
 def memory() -> dict[str, Any]:
-    """Steps per second with a quarter of the data's size as the limit, beside those with all of it in memory."""
+    """Steps per second with a quarter of the data's size as the limit, relative to those with all of it in memory."""
     with tempfile.TemporaryDirectory() as text:
         folder = Path(text)
         _write_large(folder, 4 * MEMORY_LIMIT)
@@ -156,7 +156,7 @@ def _prepared(source: Path, folder: Path) -> Any:
 
 @contextlib.contextmanager
 def _served(source: Path, count: int, rate: str) -> Iterator[tuple[Path, Sequence[Machine]]]:
-    """A prepared data set in a folder, which the first of these machines serves, and their lines' rate."""
+    """A prepared data set in a folder, which the first of these machines serves, and their links' rate."""
     with tempfile.TemporaryDirectory() as text, machines(count) as found:
         folder = Path(text)
         _prepared(source, folder / "data")

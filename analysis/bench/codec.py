@@ -1,4 +1,4 @@
-"""How fast are an exchange's kernels beside this machine's memcpy, and what does a whole exchange cost each side?
+"""How fast are an exchange's kernels compared with memcpy, and what does a whole exchange cost each side?
 
     python analysis/bench/codec.py [--json]
 
@@ -7,14 +7,13 @@ measures drifts, rounds to the lattice and packs the symbols. *decode* unpacks t
 parameters. *encode_answer* packs the displacements into bit planes. *apply* unpacks these and moves the parameters.
 memcpy copies 40 MB, in turns with the kernels. Ratios are medians.
 
-Targets: encode at .4 x memcpy, decode and apply at .25 (better: .4), and .5 ms of CPU on each side for a whole exchange
-of 101,770 parameters, Python included. On two shared cores of an AMD EPYC (memcpy 7 GB/s), 10 million parameters:
+With 10 million parameters, on two shared cores of an AMD EPYC (memcpy 7 GB/s), encode runs at 0.38 of memcpy's speed,
+decode at 0.34 and apply at 0.33. A whole exchange of 101,770 parameters, Python included, takes 0.48 ms on the node
+that offers and 0.35 ms on the one that answers.
 
-    encode .38, decode .34, apply .33; a whole exchange .48 ms for the node that offers, .35 ms for the one that answers
-
-With memcpy at 12 GB/s, on another day, decode and apply were at .26 to .31. Half of decode is the lattice in float64,
-eight numbers at a time, which float32 could not do exactly. memcpy within the caches (*copy*) is two to three times as
-fast as that of 40 MB. Beside it kernels that are bound by arithmetic look slow.
+The ratios are lower where memcpy is faster, because the kernels are bound by arithmetic. Half of decode is the lattice
+in float64, eight numbers at a time, which float32 could not do exactly. memcpy within the caches (*copy*) is two to
+three times as fast as that of 40 MB.
 """
 
 from __future__ import annotations

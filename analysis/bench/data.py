@@ -4,16 +4,17 @@
 
     prepare      The time that Pillow alone takes to decode and resize the pictures of GOSSIP_DATA/caltech101-subset to
                  128 x 128, with a thread per core, divided by that of `gossip data prepare`, in turns; the median of
-                 the ratios. Target: .6.
-    arrival      A node on a line of 10 mbit/s, with MNIST at a web server or on its disk from the start: the share of
-                 the data that is there at its first step (target: .05), the accuracy of both (.5 point), and the time
-                 beside the larger of download and training (1.1).
-    swarm        Eight nodes that each want all of MNIST: how many copies does the server send (1.5)? It is gone once
-                 every chunk is at one of them.
-    memory       Steps per second of an MLP with a limit of memory that is a quarter of the data's size, divided by
-                 those with all of it in memory (.9).
+                 the ratios.
+    arrival      A node on a 10 mbit/s link, with MNIST on a web server or already on its disk: the share of the data
+                 that has arrived at its first step, the accuracy in both cases, and the total time relative to the
+                 longer of download and training.
+    swarm        Eight nodes each need all of MNIST: how many copies does the server send? The server stops once every
+                 chunk has reached some node.
+    memory       Steps per second of an MLP whose memory limit is a quarter of the data's size, relative to those with
+                 all the data in memory.
     --kills N    `gossip data prepare`, and then a download, are started again and again, and ended by SIGKILL at a
-                 drawn moment, N times. No file may differ from a calm run's, and at most one chunk may be sent again.
+                 random moment, N times. No file may differ from an undisturbed run's, and at most one chunk may be sent
+                 again.
 
 All but the first need root: they use network namespaces and control groups.
 """
@@ -82,7 +83,7 @@ def digest(folder: Path) -> dict[str, str]:
 
 
 def killed(source: Path, kills: int, seed: int = 1) -> dict[str, Any]:
-    """How many processes were killed, and the files that differ from a calm run's.
+    """How many processes were killed, and the files that differ from an undisturbed run's.
 
     One that ends before it is killed leaves its data set; the next begins another.
     """

@@ -45,15 +45,15 @@ class Node:
     """What was measured of one node."""
 
     def __init__(self) -> None:
-        self.looks: list[tuple[float, float, Event]] = []
+        self.readings: list[tuple[float, float, Event]] = []
 
-    def look(self, folder: Path) -> None:
+    def poll(self, folder: Path) -> None:
         pid, status = last_status(folder)
         if status["phase"] == "training" and SETTLED <= status["progress"] < 1:
-            self.looks.append((time.monotonic(), loop_cpu_s(pid), status))
+            self.readings.append((time.monotonic(), loop_cpu_s(pid), status))
 
     def row(self) -> dict[str, float]:
-        (began, loop_began_s, first), (ended, loop_ended_s, last) = self.looks[0], self.looks[-1]
+        (began, loop_began_s, first), (ended, loop_ended_s, last) = self.readings[0], self.readings[-1]
         exchanges = sum(last[name] - first[name] for name in ("exchanges", "exchanges_answered"))
         on_workers_s = last["exchange_cpu_s"] - first["exchange_cpu_s"]
         cpu_s = loop_ended_s - loop_began_s + on_workers_s
@@ -75,14 +75,14 @@ def measure(spec: Path, nodes: int, data_dir: str) -> dict[str, dict[str, float]
     found: dict[str, Node] = {}
     with tempfile.TemporaryDirectory() as folder:
 
-        def look(progress: gossip.Progress) -> None:
+        def poll(progress: gossip.Progress) -> None:
             print(progress, file=sys.stderr, flush=True)
             for path in Path(folder).glob("nodes/*"):
                 with contextlib.suppress(LookupError, OSError):  # it has no status yet, or no process any more
-                    found.setdefault(path.name, Node()).look(path)
+                    found.setdefault(path.name, Node()).poll(path)
 
-        gossip.train(spec, nodes=nodes, folder=folder, data_dir=data_dir, on_progress=look)
-    return {name: node.row() for name, node in sorted(found.items()) if len(node.looks) > 1}
+        gossip.train(spec, nodes=nodes, folder=folder, data_dir=data_dir, on_progress=poll)
+    return {name: node.row() for name, node in sorted(found.items()) if len(node.readings) > 1}
 
 
 def main() -> None:

@@ -38,17 +38,17 @@ def main() -> None:
         spec = SPEC.format(seed=1, shards=2, samples=10**8)
         address = Person(stack, Path(folder, "owner")).publish(spec, "127.0.0.1")
         cold = {name: f"{folder}/{name}" for name in ("NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")}
-        guest = Person(stack, Path(folder, "guest"), PYTHONPATH=installed_anew(Path(folder, "package")), **cold)
+        volunteer = Person(stack, Path(folder, "volunteer"), PYTHONPATH=installed_anew(Path(folder, "package")), **cold)
         words = ("--json", "--listen", "tcp://127.0.0.1:0", "--priority", options.priority)
         busy, began = psutil.cpu_percent(1.0), time.monotonic()
-        process = guest.start("volunteer", *GOSSIP, "volunteer", address, *words)
-        wait_until(lambda: any(each["exchanges"] for each in guest.doings()), "an exchange")
+        process = volunteer.start("volunteer", *GOSSIP, "volunteer", address, *words)
+        wait_until(lambda: any(each["exchanges"] for each in volunteer.reports()), "an exchange")
         took_s = time.monotonic() - began
         cpu_s = sum(sum(each.cpu_times()[:4]) for each in psutil.Process(process.pid).children(recursive=True))
         print(f"first exchange after {took_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {busy:.0f} % busy before")
         nodes = psutil.Process(process.pid).children()
         for number in range(available_cores()):
-            guest.start(f"busy{number}", *BUSY)
+            volunteer.start(f"busy{number}", *BUSY)
         time.sleep(SETTLE_S)
         began = time.monotonic()
         process.terminate()

@@ -2,10 +2,10 @@
 
     python analysis/bench/forecast.py FOLDER [--json] [--make]
 
-FOLDER: of runs, each with several nodes. --make: first train some there, small ones with different data, rates and
-models. For each progress it prints the factors of gossip/runs/forecast.py as these runs have them: the final share of
-wrong answers over the one then, the smallest, the median and the largest; and how many runs ended in the range that the
-shipped factors foretell.
+FOLDER holds runs with several nodes each. --make first trains some small ones there, with different data, rates and
+models. For each point of progress, the script prints the factors of gossip/runs/forecast.py as these runs give them:
+the final error rate divided by the error rate at that point (smallest, median and largest). It also prints how many
+runs ended in the range that the shipped factors predict.
 """
 
 from __future__ import annotations

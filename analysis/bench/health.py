@@ -1,12 +1,12 @@
-"""Does gossip notice a sick training, and leave healthy ones alone? Planted faults, and more than forty healthy runs.
+"""Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than forty healthy runs.
 
     python analysis/bench/health.py [--json] [--steps 3000] [--only WORDS]
 
-Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is planted at step 500,
+Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is injected at step 500,
 where it does not begin with the run; *after* is how many steps later the first finding came. The others are whole runs
 of swarms (whole_runs.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
-*cost* is the share of the CPU time of the smallest preset's steps that looking takes. Exit status 1: something was
-called wrongly, or not noticed.
+*cost* is the share of the CPU time of the smallest preset's steps that the checks take. Exit status 1: a false alarm
+or a missed fault.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def play(made: Trainer, steps: int, plant: Callable[[Trainer], None] | None = No
 
 
 def cost(steps: int = 20_000) -> float:
-    """What looking takes of a step of the smallest preset, both by themselves: less than a busy machine's noise."""
+    """The checks' share of a step of the smallest preset, timed separately: it is below a busy machine's noise."""
     made = trainer({})
     taken = []
     for _ in range(10):
@@ -134,7 +134,7 @@ FAULTS: dict[str, Callable[[], tuple[Trainer, Callable[[Trainer], None] | None]]
 }  # fmt: skip
 
 
-RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # where the usual .05 throws it off
+RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # where the usual 0.05 diverges
 
 
 def healthy() -> dict[str, Callable[[], Trainer]]:

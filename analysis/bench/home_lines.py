@@ -1,4 +1,4 @@
-"""Do twelve volunteers on home lines, each there half of the time, learn as much as twelve in calm? Do their caps hold?
+"""Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
 Each is a real guest in a network namespace. At home it has 1 to 10 mbit/s up and 200 ms round trips, every second one
 accepts no connections (as behind NAT), and its person types for drawn spells of 20 to 60 s, with as long ones between.
@@ -58,7 +58,7 @@ class Typist:
         self._terminal.parent.mkdir(parents=True)
         self._types, self._until_s = begins_typing, self._draw.random() * self._draw.uniform(*SPELL_S)
 
-    def look(self, run_s: float) -> None:
+    def poll(self, run_s: float) -> None:
         if run_s >= self._until_s:
             self._types, self._until_s = not self._types, self._until_s + self._draw.uniform(*SPELL_S)
         if self._types:
@@ -67,7 +67,7 @@ class Typist:
             self._terminal.unlink(missing_ok=True)
 
 
-def lay_lines(router: netlab.Machine, first: netlab.Machine, machines: list[netlab.Machine]) -> None:
+def limit_links(router: netlab.Machine, first: netlab.Machine, machines: list[netlab.Machine]) -> None:
     netlab.delay(router, [first, *machines], ROUND_TRIP_S)
     for number, machine in enumerate(machines):
         machine.slow_down(f"{1000 * 10 ** (number / (MEMBERS - 1)):.0f}kbit")
@@ -76,14 +76,14 @@ def lay_lines(router: netlab.Machine, first: netlab.Machine, machines: list[netl
 
 
 def has_said(person: Person, event: str) -> bool:
-    return any(each["event"] == event for each in person.doings())
+    return any(each["event"] == event for each in person.reports())
 
 
 def play(folder: Path, seed: int, *, at_home: bool) -> float:
     """Prints what each member did. Returns the mean accuracy of those that were there at the end, in percent."""
     with netlab.machines(MEMBERS + 2) as (router, first, *machines), contextlib.ExitStack() as stack:
         if at_home:
-            lay_lines(router, first, machines)
+            limit_links(router, first, machines)
         owner = Person(stack, folder / "owner", first.prefix)
         address = owner.publish(SPEC.format(seed=seed, shards=MEMBERS, samples=SAMPLES), first.ip)
         owner.gossip("pause", "--run", "run")
@@ -100,7 +100,7 @@ def play(folder: Path, seed: int, *, at_home: bool) -> float:
 
         def is_over() -> bool:
             for typist in typists:
-                typist.look(time.monotonic() - began)
+                typist.poll(time.monotonic() - began)
             return any('"event":"over"' in each.output("volunteer").replace(" ", "") for each in people)
 
         wait_until(is_over, "the end of the run", 600.0)
@@ -115,9 +115,9 @@ def tell(person: Person, machine: netlab.Machine, cap: float) -> float | None:
     (events,) = person.home.glob("runs/*/events.jsonl")
     ends = list(read_events(events, names=("finished",)))
     accuracy = next((100 * each["accuracy"] for each in ends if each["outcome"] == "finished"), None)
-    passed, last = machine.ip_bytes(), person.doings()[-1]
+    passed, last = machine.ip_bytes(), person.reports()[-1]
     print(
-        f"  {person.home.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the line ({passed / cap:6.1%} of "
+        f"  {person.home.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the link ({passed / cap:6.1%} of "
         f"its cap), {(last['bytes_sent'] + last['bytes_received']) / 1e6:5.2f} counted: "
         + (f"{last['event']} {last['why']}" if accuracy is None else f"{accuracy:.2f} %")
     )

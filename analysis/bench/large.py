@@ -1,4 +1,4 @@
-"""Two nodes with a model of 125 million parameters on a line of 100 mbit/s: memory, exchanges, a join.
+"""Two nodes with a model of 125 million parameters on a link of 100 mbit/s: memory, exchanges, a join.
 
     python analysis/bench/large.py [--parameters 125000000] [--json]
 
@@ -7,18 +7,13 @@ pulls noise towards 0, so a step costs little more than the optimizer's pass ove
 the first one, which trains on. Then both exchange at their own rate for --seconds. Then the first node is told to
 average a tenth of the model, which is seven exchanges of one body each, as fast as four slots allow.
 
-    memory           resident, of the larger node, at its highest: 2.32 GB; target 2.55 (4.5 x the parameters' bytes
-                     + 300 MB). 3.5 x is out of reach: x, gradient, momentum and ref are 4
-    a state          from the first fragment until all are compared and trusted: 1.12 to 1.26 x its line time;
-                     target 1.3
-    an exchange      from the decision until the last answer is mixed: 1.28 to 1.47 x the offers' line time;
-                     target 1.3
-    between steps    the longest time from the end of one step to that of the next, with steps of 0.2 s: 0.4 to 1.2 s;
-                     target 1
+    memory           peak resident memory of the larger node; x, gradient, momentum and ref take four times the model
+    a state          time from the first fragment until all are compared and trusted, relative to its transfer time
+    an exchange      time from the decision until the last answer is mixed, relative to the offers' transfer time
+    between steps    the longest time from the end of one step to the end of the next
 
-Line time is what the bytes need at 100 mbit/s. Measured on two cores, mostly while other programs used these as much.
-The nodes' own rate is reported apart: it begins with 32 kB in flight, and uses a quarter of the line in the first
-minute.
+Transfer time is what the bytes need at 100 mbit/s. The rate that the nodes choose is reported separately: it starts
+with 32 kB in flight, and uses a quarter of the link in the first minute.
 """
 
 from __future__ import annotations
@@ -48,7 +43,7 @@ from gossip.observe import read_events
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.interface import events as ev
 
-LINE = "100mbit"
+LINK = "100mbit"
 LINE_BYTES_PER_S, BURST_BYTES = 12_500_000, 62_500
 SHARE, ASKED = 0.1, 9  # share of the model that is averaged, and how often; the median counts
 OFFERED_MAX = offer_blocks_max(4, False) - 3  # blocks in one exchange; below the limit, since shares are rounded up
@@ -197,14 +192,14 @@ class Watched:
         return round(now * 1024 / 1e6), round(most * 1024 / 1e6)
 
 
-class Line:
-    """Two machines on one line. Where namespaces cannot be made: this machine, and an upload cap for each node."""
+class Link:
+    """Two machines on one link. Where namespaces cannot be made: this machine, and an upload cap for each node."""
 
     def __init__(self, stack: ExitStack, folder: Path) -> None:
         self._folder, self._stack = folder, stack
         try:
             found = stack.enter_context(machines(2))
-            found.slow_down(LINE, f"{BURST_BYTES}b")
+            found.slow_down(LINK, f"{BURST_BYTES}b")
             self._places = [(machine.prefix, f"tcp://{machine.ip}:7700", ()) for machine in found]
         except NoMachinesError as error:
             print(f"{error}: both nodes run here, under an upload cap", file=sys.stderr)
@@ -226,13 +221,13 @@ def measure(parameters: int, seconds: float) -> dict[str, Any]:
     """seconds: how long the nodes exchange at their own rate."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        line = Line(stack, folder)
+        link = Link(stack, folder)
         (folder / "large.toml").write_text(SPEC, encoding="utf-8")
-        first = line.start(0, parameters, str(folder / "large.toml"))
+        first = link.start(0, parameters, str(folder / "large.toml"))
         first.wait_for("training", START_S)
         ticket = re.search(r"gossip node --join (\S+)", first.output.read_text(encoding="utf-8"))
         assert ticket is not None
-        second = line.start(1, parameters, "--join", ticket[1])
+        second = link.start(1, parameters, "--join", ticket[1])
         received = second.wait_for("state_received", JOIN_S)
         second.wait_for("training", JOIN_S)
         joined_s = received["t"] - first.events("fragment_given")[0]["t"]
@@ -260,7 +255,7 @@ def measure(parameters: int, seconds: float) -> dict[str, Any]:
 
 
 def against_line(seconds: float, size: int) -> dict[str, float]:
-    """The time that `size` bytes took, beside the time that the line needs for them."""
+    """The time that `size` bytes took, compared with the time that the link needs for them."""
     line_s = size / LINE_BYTES_PER_S
     ratio = round(seconds / line_s, 2)
     return {
@@ -295,8 +290,8 @@ def main() -> None:
     )
     for name, what in (("state", "a newcomer's state"), ("exchange", f"an exchange of {SHARE:.0%}")):
         row = found[name]
-        print(f"{what}: {row['bytes']:,} bytes in {row['seconds']} s, {row['ratio']} x what the line takes")
-    print(f"at their own pace the nodes use {found['paced_share_of_line']:.1%} of the line")
+        print(f"{what}: {row['bytes']:,} bytes in {row['seconds']} s, {row['ratio']} x what the link takes")
+    print(f"at their own pace the nodes use {found['paced_share_of_line']:.1%} of the link")
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from gossip.apps.directory.entry import Entry, signed
 from gossip.identity.owner import OwnerKey
 from gossip.spec import load
 
-REQUESTS, BETWEEN_S = 300, 0.03  # long enough to meet several of the server's looks at its folder
+REQUESTS, BETWEEN_S = 300, 0.03  # long enough to meet several of the server's rescans of its folder
 
 
 def fill(folder: Path, count: int, draw: random.Random) -> None:

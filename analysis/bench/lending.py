@@ -1,4 +1,4 @@
-"""What the measurements of volunteers share: people with machines of their own, and a published training."""
+"""What the measurements of volunteers share: people with machines of their own, and a published run."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Person:
         return process
 
     def _start_until(self, text: str, name: str, *words: str) -> None:
-        """Return once it has written `text`. If it ends instead, so do we, with its last words."""
+        """Return once it has written `text`. If it ends instead, so do we, with its output."""
         process = self.start(name, *words)
         wait_until(lambda: text in self.output(name) or process.poll() is not None, f"the {name}")
         if process.poll() is not None:
@@ -64,8 +64,8 @@ class Person:
     def output(self, name: str) -> str:
         return (self.home / f"{name}.out").read_text(encoding="utf-8")
 
-    def doings(self) -> list[dict[str, Any]]:
-        """What their volunteer has told with --json."""
+    def reports(self) -> list[dict[str, Any]]:
+        """The reports that their volunteer has printed with --json."""
         return [json.loads(line) for line in self.output("volunteer").split("\n")[:-1] if line.startswith("{")]
 
     def serve(self, host: str) -> str:
@@ -77,7 +77,7 @@ class Person:
         return f"http://{host}:{port}/"
 
     def publish(self, spec: str, host: str) -> str:
-        """Begin a training in their folder `run`, and publish it. Returns the directory's address."""
+        """Start a run in their folder `run`, and publish it. Returns the directory's address."""
         (self.home / "spec.toml").write_text(spec, encoding="utf-8")
         address = self.serve(host)
         words = ("node", "spec.toml", "--run-dir", "run", "--listen", f"tcp://{host}:0")

@@ -1,6 +1,6 @@
-"""Four machines on slow lines learn to read digits: gossip and PyTorch over gloo, undisturbed and with a killed worker.
+"""Four machines on slow links learn to read digits: gossip and PyTorch over gloo, undisturbed and with a killed worker.
 
-Each machine is a network namespace whose line has a limited rate each way. The model is an MLP 784-256-128-10, the data
+Each machine is a network namespace whose link has a limited rate each way. The model is an MLP 784-256-128-10, the data
 MNIST. Batches have 32 samples, momentum is 0.9, and each worker has one thread. Both sides get the same shards, the
 same start and the same learning-rate schedule: a warm-up, then half a cosine over --samples. Each method is shown with
 the best peak of --rates and, on uneven data, the best length of a run. PyTorch averages all parameters every H steps
@@ -56,7 +56,7 @@ from gossip.training.warmup import warm_up
 WORKERS, TARGET = 4, 0.97
 NO_TARGET = 2.0  # an accuracy that no worker reaches
 MORE_S = 20.0  # that a method may take longer after a worker was killed: it may hang for ever
-BURSTS_PER_S = 200  # how often a line sends what is queued
+BURSTS_PER_S = 200  # how often a link sends what is queued
 METHODS = ("torch-ddp", "torch-H32", "torch-H128", "torch-H512", "gossip-auto", "gossip-H8-f0.5", "gossip-H128-f0.25")
 NAME = re.compile(r"torch-ddp|torch-H(?P<average>\d+)|gossip-auto|gossip-H(?P<every>\d+)-f(?P<blocks>0?\.\d+|1)")
 SPEC = """
@@ -83,7 +83,7 @@ threads = 1
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A method on one line and one split, with one learning rate and so many samples."""
+    """A method on one link and one split, with one learning rate and so many samples."""
 
     line: str
     split: str
@@ -183,7 +183,7 @@ class Comparison:
 
 
 def compare(comparison: Comparison, line: str, split: str, options: argparse.Namespace) -> dict[str, Any]:
-    """All methods on one line and one split. PyTorch comes first: on an uneven split it sets the target."""
+    """All methods on one link and one split. PyTorch comes first: on an uneven split it sets the target."""
     target = TARGET if split == "iid" else NO_TARGET
     lengths = options.samples[:1] if split == "iid" else options.samples
     found: list[tuple[Setting, TimedRun]] = []

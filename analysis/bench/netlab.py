@@ -1,4 +1,4 @@
-"""Simulates machines on one switch by network namespaces, each with a line of its own. Needs Linux and root."""
+"""Simulates machines on one switch by network namespaces, each with a link of its own. Needs Linux and root."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Machines(list[Machine]):
         self._switch = switch
 
     def slow_down(self, rate: str, burst: str) -> None:
-        """Limit every line to `rate` each way. burst: what may pass at once; the kernel wakes too rarely for less."""
+        """Limit every link to `rate` each way. burst: what may pass at once; the kernel wakes too rarely for less."""
         for machine in self:
             machine.slow_down(rate, burst)
             _shape(self._switch, _port(machine), rate, burst)

@@ -5,7 +5,7 @@
     python analysis/bench/overhead.py nodes [--nodes 40]
 
 status: of a run that is over, with that many events, as four nodes write them: `gossip status` in a process of its own,
-the same without Python's start, and the board's page of the run. queue: a look of the scheduler, which looks twice a
+the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
 second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
 their memory is the mean (Linux only).
 """
@@ -36,7 +36,7 @@ from gossip.runs import RunFolder
 from gossip.spec import from_table, load
 
 NODES = 4
-LOOKS = 20
+POLLS = 20
 Capacity = (
     getattr(gossip.apps.queue.scheduler, "Capacity", None) or gossip.apps.queue.scheduler.Machine
 )  # its name in 8b88276
@@ -91,7 +91,7 @@ def queue(jobs: int) -> dict[str, float]:
         scheduler = Scheduler(store, Capacity(cores=1, memory=1 << 30, gpus=0), start)
         for _ in range(3):  # the first one begins a job
             scheduler.poll()
-        idle = cpu_s(lambda: [scheduler.poll() for _ in range(LOOKS)]) / LOOKS
+        idle = cpu_s(lambda: [scheduler.poll() for _ in range(POLLS)]) / POLLS
         store.set_priority(jobs, 1)
         return {"idle_core_share": idle / POLL_EVERY_S, "changed_cpu_s": cpu_s(scheduler.poll)}
 

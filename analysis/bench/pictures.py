@@ -1,4 +1,4 @@
-"""How much does the suggested model learn from a few pictures, beside a plain CNN?
+"""How much does the suggested model learn from a few pictures, compared with a plain CNN?
 
     python analysis/bench/pictures.py FOLDER [--sets 6x20 10x100] [--seeds 3] [--only alone non-iid]
         [--change train.batch=32 ...]

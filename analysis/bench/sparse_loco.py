@@ -1,7 +1,7 @@
 """SparseLoCo's message: of each 4,096 numbers the 128 largest, as places, signs and one bit of size.
 
 The method is that of Sarfi et al. 2025, "Communication Efficient LLM Pre-training with SparseLoCo" (arXiv:2508.15706);
-the code is our own. Each worker adds what it has learnt since the last averaging to what it has not told yet, and tells
+the code is our own. Each worker adds what it has learnt since the last averaging to what it has not sent yet, and sends
 the largest parts of that.
 """
 

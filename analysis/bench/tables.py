@@ -1,4 +1,4 @@
-"""How much does the suggested model learn from a table, beside scikit-learn's usual two?
+"""How much does the suggested model learn from a table, compared with two models of scikit-learn?
 
     pip install 'gossip-sgd[tables]'
     python analysis/bench/tables.py [--seeds 5] [--only iris wine]

@@ -1,8 +1,8 @@
 """How close to all-reduce's loss do methods come, and for how many bytes? Four copies of a transformer in one process.
 
     python analysis/bench/torch_curve.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--steps 400]
-        [--rates .001 .002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
-        [--beta2 .999] [--nesterov 0]
+        [--rates 0.001 0.002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
+        [--beta2 0.999] [--nesterov 0]
 
 Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method ends with its period in
 steps: local-64 averages every 64. gossip-4-0.1 exchanges a tenth of the model with a random peer every 4. The loss is

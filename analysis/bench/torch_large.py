@@ -1,4 +1,4 @@
-"""A PyTorch model of 125 million parameters on two machines with a line of 100 mbit/s: what does the swarm cost it?
+"""A PyTorch model of 125 million parameters on two machines with a link of 100 mbit/s: what does the swarm cost it?
 
     python analysis/bench/torch_large.py [--json] [--line 100mbit] [--seconds 60]
 

@@ -1,4 +1,4 @@
-"""What a swarm costs the loop of a PyTorch user: steps per second beside the same loop alone.
+"""What a swarm costs the loop of a PyTorch user: steps per second compared with the same loop alone.
 
     python analysis/bench/torch_loop.py [--json] [--models small text] [--rounds 5] [--seconds 4]
 

@@ -1,19 +1,19 @@
-"""Four machines teach a small transformer to continue a text: gossip beside local SGD and DiLoCo, over slow lines.
+"""Four machines teach a small transformer to continue a text: gossip against local SGD and DiLoCo, over slow links.
 
     python analysis/bench/torch_swarm.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--lines 10mbit 100mbit]
-        [--methods gossip local-64 diloco-100 diloco4-100] [--rates .002] [--split mixed parts] [--steps 500]
+        [--methods gossip local-64 diloco-100 diloco4-100] [--rates 0.002] [--split mixed parts] [--steps 500]
         [--target 2.3] [--kill] [--until-target]
 
-Each machine is a network namespace whose line has that rate each way, and a worker there has one thread. The model has
+Each machine is a network namespace whose link has that rate each way, and a worker there has one thread. The model has
 about a million parameters and trains with AdamW; its moments stay on the machine with every method.
 
     gossip       gossip.torch.join, as a person uses it; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
     local-H      all parameters are averaged every H steps (local SGD), over gloo
     diloco-H     the same, with Nesterov momentum on the averaged change (Douillard et al. 2023, arXiv:2311.08105)
-    diloco4-H    and with 4 bits a number on the line
+    diloco4-H    and with 4 bits per value on the link
     sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (sparse_loco.py)
 
-A method may name a learning rate of its own, in place of --rates: sparse-15@.008.
+A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
 With "mixed" every worker draws pieces of the whole text, with "parts" of its own quarter. *seconds* are those from the
 first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent by
@@ -38,7 +38,7 @@ from typing import Any
 from netlab import Machines, machines
 
 WORKERS = 4
-LOOK_S = 0.2
+POLL_S = 0.2
 START_S, PATIENCE_S = 90.0, 900.0
 
 
@@ -46,19 +46,19 @@ def play(method: str, rate: float, split: str, line: str, given: argparse.Namesp
     """One run of a method."""
     with tempfile.TemporaryDirectory() as text, machines(WORKERS) as found:
         found.slow_down(line, "20kb")
-        folder, looks = Path(text), []
+        folder, records = Path(text), []
         processes = [_start(found, number, method, rate, split, given, folder) for number in range(WORKERS)]
         deadline = time.monotonic() + PATIENCE_S
         while any(process.poll() is None for process in processes) and time.monotonic() < deadline:
-            looks.append((time.time(), statistics.fmean(found.bytes_sent())))
+            records.append((time.time(), statistics.fmean(found.bytes_sent())))
             if given.kill and processes[-1].poll() is None and _steps(folder, WORKERS - 1) > given.steps / 3:
                 processes[-1].kill()
-            if given.until_target and _found(folder, looks, given)["seconds"] is not None:
+            if given.until_target and _found(folder, records, given)["seconds"] is not None:
                 break
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         for process in processes:
             process.kill()
-        return {"method": method, "rate": rate, "split": split, "line": line} | _found(folder, looks, given)
+        return {"method": method, "rate": rate, "split": split, "line": line} | _found(folder, records, given)
 
 
 def _start(
@@ -82,26 +82,26 @@ def _start(
         return subprocess.Popen([*machine.prefix, *words], env=os.environ | own, stdout=errors, stderr=errors)
 
 
-def _looks(folder: Path, number: int) -> list[dict[str, float]]:
+def _records(folder: Path, number: int) -> list[dict[str, float]]:
     path = folder / f"{number}.jsonl"
     lines = path.read_text().splitlines() if path.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
 def _steps(folder: Path, number: int) -> float:
-    return max((look["step"] for look in _looks(folder, number)), default=0)
+    return max((record["step"] for record in _records(folder, number)), default=0)
 
 
 def _found(folder: Path, sent: Sequence[tuple[float, float]], given: argparse.Namespace) -> dict[str, Any]:
-    workers = [_looks(folder, number) for number in range(WORKERS - bool(given.kill))]
+    workers = [_records(folder, number) for number in range(WORKERS - bool(given.kill))]
     if not all(workers):
         errors = "\n".join(path.read_text()[-600:] for path in sorted(folder.glob("*.err")))
         return {"seconds": None, "mb": None, "loss": None, "errors": errors}
-    began = min(look["t"] for looks in workers for look in looks)
-    base = next((total for t, total in sent if t >= began - LOOK_S), sent[-1][1])
-    reached = [next((look["t"] for look in looks if look["loss"] <= given.target), None) for looks in workers]
+    began = min(record["t"] for records in workers for record in records)
+    base = next((total for t, total in sent if t >= began - POLL_S), sent[-1][1])
+    reached = [next((record["t"] for record in records if record["loss"] <= given.target), None) for records in workers]
     result: dict[str, Any] = {
-        "loss": round(max(looks[-1]["loss"] for looks in workers), 3),
+        "loss": round(max(records[-1]["loss"] for records in workers), 3),
         "seconds": None,
         "mb": None,
     }
@@ -109,8 +109,10 @@ def _found(folder: Path, sent: Sequence[tuple[float, float]], given: argparse.Na
     if None not in reached:
         end = max(t for t in reached if t is not None)
         result["seconds"] = round(end - began, 1)
-        firsts = [next(look for look in looks if look["t"] >= t) for looks, t in zip(workers, reached, strict=True)]
-        result["steps"] = max(look["step"] for look in firsts)
+        firsts = [
+            next(record for record in records if record["t"] >= t) for records, t in zip(workers, reached, strict=True)
+        ]
+        result["steps"] = max(record["step"] for record in firsts)
         result["mb"] = round((next((total for t, total in sent if t >= end), sent[-1][1]) - base) / 1e6, 2)
     return result
 

@@ -17,7 +17,7 @@ from sparse_loco import heard, told
 from text_model import Averaged, Text, from_4_bits, model_of, to_4_bits
 from torch import distributed
 
-LOOKS = 40  # evaluations in a run
+EVALUATIONS = 40  # evaluations in a run
 
 
 def mean(vector: Any) -> Any:
@@ -27,7 +27,7 @@ def mean(vector: Any) -> Any:
 
 
 def mean_in_4_bits(vector: Any) -> Any:
-    """The same with 4 bits a number on the line: each worker adds up its part, and gives all others the mean of it."""
+    """The same with 4 bits a number on the link: each worker adds up its part, and gives all others the mean of it."""
     workers, size = distributed.get_world_size(), len(vector)
     part = -(-size // workers // 256) * 256
     own = torch.nn.functional.pad(vector, (0, part * workers - size)).view(workers, part)
@@ -81,19 +81,19 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=float(rate))
     log = Path(folder, f"{number}.jsonl").open("w", buffering=1)  # noqa: SIM115 - until the process ends
 
-    def look(step: int) -> None:
+    def report_loss(step: int) -> None:
         log.write(json.dumps({"t": time.time(), "step": step, "loss": data.held_out_loss(model)}) + "\n")
 
     def run(after: Callable[[int], None], is_over: Callable[[], bool]) -> None:
-        look(0)
+        report_loss(0)
         for step in range(1, int(steps) + 1):
             loss = data.loss(model)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
             after(step)
-            if step % max(1, int(steps) // LOOKS) == 0:
-                look(step)
+            if step % max(1, int(steps) // EVALUATIONS) == 0:
+                report_loss(step)
             if is_over():
                 break
 
@@ -125,7 +125,7 @@ def main() -> None:
         while swarm.members < int(workers):
             time.sleep(0.02)
         run(lambda step: None, lambda: swarm.is_over)
-    look(int(steps))
+    report_loss(int(steps))
 
 
 if __name__ == "__main__":

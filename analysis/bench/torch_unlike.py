@@ -1,7 +1,7 @@
 """Do members with non-IID data learn as much as with all-reduce? Live members of gossip.torch on this machine.
 
     python analysis/bench/torch_unlike.py [--json] [--tasks digits text] [--splits non-iid iid]
-        [--methods all-reduce gossip] [--share 0 .01] [--seeds 1 2 3] [--steps 300] [--rates 1 2 4]
+        [--methods all-reduce gossip] [--share 0 0.01] [--seeds 1 2 3] [--steps 300] [--rates 1 2 4]
 
     digits   three members with MNIST's digits 0-3, 4-6 and 7-9 train a small convnet; the score is its accuracy in %
     text     four members with a play, Python's sources, its manual and sums train a small transformer; the score is
@@ -12,7 +12,7 @@ That is the split "non-iid" (also called "unlike"). With "iid" (or "random"), ea
 
 All train with AdamW and make --steps steps, one process a member with one thread. all-reduce averages the
 gradients in each step, in one process. A row has the mean and the worst score of the members' final models.
---rates are multiples of the task's learning rate: .001 for digits, .002 for text.
+--rates are multiples of the task's learning rate: 0.001 for digits, 0.002 for text.
 """
 
 from __future__ import annotations

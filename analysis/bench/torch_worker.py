@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-LOOKS, LOOK_SAMPLES = 40, 1_000  # evaluations per run, and held-out samples in each
+EVALUATIONS, EVALUATION_SAMPLES = 40, 1_000  # evaluations per run, and held-out samples in each
 PATIENCE_S = 600  # gloo's timeout: longer than any run here
 
 
@@ -103,16 +103,16 @@ class Worker:
         tell("training")
         # Models are evaluated right after an average, when they are at their best. Where averages are rarer than
         # evaluations, each average has one in addition.
-        look_every = max(1, self.steps_total // LOOKS)
-        if 0 < every < look_every:
-            look_every -= look_every % every
+        evaluate_every = max(1, self.steps_total // EVALUATIONS)
+        if 0 < every < evaluate_every:
+            evaluate_every -= evaluate_every % every
         for number in range(self.steps_total):
             self.step(called, number)
             has_averaged = every > 0 and (number + 1) % every == 0
             if has_averaged:
                 self.average()
-            if (number + 1) % look_every == 0 or (has_averaged and every > look_every):
-                tell("evaluated", accuracy=self.accuracy(LOOK_SAMPLES), step=number + 1)
+            if (number + 1) % evaluate_every == 0 or (has_averaged and every > evaluate_every):
+                tell("evaluated", accuracy=self.accuracy(EVALUATION_SAMPLES), step=number + 1)
         self.average()
 
 

@@ -1,4 +1,4 @@
-"""Whole runs as people start them, for health.py: swarms with unlike data, newcomers, restarts, data of one's own.
+"""Whole runs as people start them, for health.py: swarms with non-IID data, newcomers, restarts, users' own data.
 
 Each function plays one run in a folder and returns it. Simulated ones take some seconds of one core; the others start
 real processes.

@@ -3,7 +3,7 @@
 #
 # How much bandwidth does a swarm need, and what is a byte worth? Four simulated nodes hold three of the ten digits
 # each, so alone none of them reaches more than 30 % accuracy. The nodes, their training and every byte are real.
-# Lines and clocks are modelled.
+# Links and clocks are modelled.
 
 # %%
 import os
@@ -21,7 +21,7 @@ DIGITS = {
     "data": {"recipe": "glyphs", "partition": "classes(3)", "shards": 4},
     "model": {"preset": "mlp"},
     "train": {"samples": 16_000 if IS_SMALL else 160_000, "learning_rate": 0.03},
-    "exchange": {"every_steps": "auto", "blocks": "auto"},  # as often, and as much, as the line carries
+    "exchange": {"every_steps": "auto", "blocks": "auto"},  # as often, and as much, as the link carries
 }
 folder = TemporaryDirectory()  # keeps the runs while this notebook is open
 
@@ -40,21 +40,21 @@ def megabytes(run: gossip.Run) -> float:
 # %% [markdown]
 # ## Bandwidth decides how often nodes can average
 #
-# The same experiment on ever faster lines, with a delay of 20 ms from one node to another. Nobody tells the nodes how
-# fast their line is. They measure it, and exchange as much as it carries.
+# The same experiment on ever faster links, with a delay of 20 ms from one node to another. Nobody tells the nodes how
+# fast their link is. They measure it, and exchange as much as it carries.
 
 # %%
-by_line = {
+by_link = {
     f"{rate:g} mbit/s": simulate(
         gossip.Conditions(upload_bytes_per_s=rate * MBIT, download_bytes_per_s=rate * MBIT, delay_s=0.02)
     )
     for rate in ((0.3, 10) if IS_SMALL else (0.1, 0.3, 1, 10))
 }
-print("line        worst node  mean model  seconds  MB sent  exchanges")
-for line, run in by_line.items():
+print("link        worst node  mean model  seconds  MB sent  exchanges")
+for link, run in by_link.items():
     worst, mean, seconds = (run.result[key] for key in ("accuracy_min", "accuracy_of_mean_model", "seconds"))
     exchanges = sum(node["exchanges"] for node in run.nodes)
-    print(f"{line:11} {worst:10.1%} {mean:11.1%} {seconds:8.1f} {megabytes(run):8.1f} {exchanges:10,}")
+    print(f"{link:11} {worst:10.1%} {mean:11.1%} {seconds:8.1f} {megabytes(run):8.1f} {exchanges:10,}")
 
 # %%
 figure, panels = pyplot.subplots(1, 3, figsize=(11, 3.4), sharey=True)
@@ -65,10 +65,10 @@ for panel, key, unit, label in zip(
     ("million samples, all nodes", "seconds", "MB sent, all nodes"),
     strict=True,
 ):
-    for number, (line, run) in enumerate(by_line.items()):
+    for number, (link, run) in enumerate(by_link.items()):
         moments = run.moments()
         x = [moment[key] / unit for moment in moments]
-        panel.plot(x, [100 * moment["accuracy_mean"] for moment in moments], color=f"C{number}", label=line)
+        panel.plot(x, [100 * moment["accuracy_mean"] for moment in moments], color=f"C{number}", label=link)
         panel.plot(x, [100 * moment["accuracy_min"] for moment in moments], "--", color=f"C{number}", linewidth=0.8)
     panel.set(xlabel=label, xlim=(0, None), ylim=(0, 101))
 panels[0].set_ylabel("test accuracy, %")
@@ -77,14 +77,14 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** solid lines are the mean of all nodes, dashed ones the worst node. By samples and by seconds each
-# faster line learns faster than the one before. The step from 1 to 10 mbit/s is worth less than that from 0.1 to 1. By
-# bytes (right) it is the other way round: what is sent rarely counts for more. On the slowest line the run goes on
+# faster link learns faster than the one before. The step from 1 to 10 mbit/s is worth less than that from 0.1 to 1. By
+# bytes (right) it is the other way round: what is sent rarely counts for more. On the slowest link the run goes on
 # beyond the samples it was given, because the nodes hear late how far the others are.
 
 # %% [markdown]
 # ## What a byte is worth
 #
-# Now the line is fast, and the experiment says how often nodes exchange and how much of the model: from everything
+# Now the link is fast, and the experiment says how often nodes exchange and how much of the model: from everything
 # every 8 steps to a quarter every 128.
 
 # %%

@@ -33,13 +33,13 @@ answer = json.loads(last)
 # the time grows too, but less. In the middle and on the right more nodes are faster, but n nodes are far from n times
 # as fast.
 #
-# The network is not the reason: lines are fast here, and exchanges take a small part of the time. Eight nodes that
+# The network is not the reason: links are fast here, and exchanges take a small part of the time. Eight nodes that
 # step at once do not learn what one learns in eight steps. They see eight times the data per step, which makes the
-# step more certain, not longer. How much that is worth depends on how noisy the steps of a single node are: much on
+# step less noisy, not longer. How much that is worth depends on how noisy the steps of a single node are: much on
 # hard tasks and in small batches, little on easy ones.
 
 # %% [markdown]
-# ## What a node is worth that brings its own data
+# ## What a node adds if it brings its own data
 #
 # Speed is half of the story. Where each node holds a part of the data that it cannot or may not give away, the swarm
 # reaches what none of them can reach alone.

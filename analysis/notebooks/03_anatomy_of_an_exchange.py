@@ -106,8 +106,8 @@ print(f"a symbol takes 4 bits and has an entropy of {-(shares * np.log2(shares))
 symbols.set(title="the offer's symbols", xlabel="place on the lattice, modulo 16", ylabel="% of parameters")
 
 answer, statistics = b.replica.respond(arrived)
-moves = np.bincount(answer.levels.astype(int) + 7, minlength=15)
-levels.bar(range(-7, 8), 100 * moves / moves.sum(), color="C1")
+counts = np.bincount(answer.levels.astype(int) + 7, minlength=15)
+levels.bar(range(-7, 8), 100 * counts / counts.sum(), color="C1")
 levels.set(title="the answer's steps", xlabel="half steps both sides move by", ylabel="% of parameters")
 pyplot.show()
 
@@ -120,7 +120,8 @@ pyplot.show()
 # ## 3. Both sides move, and their sum stays
 #
 # The second node has moved already, by half the difference, rounded to the lattice. Its answer says by how much, and
-# the first node moves by the very same amount the other way.
+# the first node moves by the same amount in the opposite direction. In a live run, the sum changes
+# only if the first node distrusts the answer, and clips or reverts its update.
 
 # %%
 encoded_answer = encode_answer(answer)
@@ -141,8 +142,8 @@ panel.legend(markerscale=4)
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the second node's moves follow the dotted half of the gap, in steps since they are rounded. The first
-# node's moves are their mirror image: what one gains the other gives. Parameters that did not move are not shown.
+# **What to see:** the second node's updates follow the dotted half of the gap, in steps due to rounding. The first
+# node's updates are their mirror image, so the sum is kept. Unchanged parameters are not shown.
 
 # %%
 error = np.abs((a.x + b.x) - (before_a + before_b)).max()

@@ -2,7 +2,7 @@
 # # Faults and churn
 #
 # What do lost messages, killed nodes, a cut network and unequal machines cost? Eight simulated nodes, three of the
-# ten digits each, one fault at a time beside the same run without any. The command line has the same faults:
+# ten digits each, one fault at a time, compared with a run without faults. The command line has the same faults:
 # `gossip simulate SPEC --nodes 8 --preset wan --loss 20%`, or `--churn 60%/min`, `--partition 10s@10s` and
 # `--speed-spread 10x`.
 
@@ -37,7 +37,7 @@ folder = TemporaryDirectory()  # keeps the runs while this notebook is open
 
 
 def simulate(**fault: Any) -> gossip.Run:
-    """On lines between continents; all nodes are as fast unless the fault says otherwise."""
+    """On links between continents; all nodes are as fast unless the fault says otherwise."""
     conditions = {"speed_spread": 1.0} | fault
     return gossip.simulate(
         DIGITS, nodes=8, preset="wan", step_s=0.05, together=True, folder=mkdtemp(dir=folder.name), **conditions
@@ -72,8 +72,8 @@ panels[0].set_ylabel("test accuracy, %")
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** grey is the calm run, dashed lines are worst nodes. No fault stops the swarm, and each run ends
-# within a few points of the calm one. With a fifth of the messages lost it is behind from early on. While the network
+# **What to see:** grey is the fault-free run, dashed lines are worst nodes. No fault stops the swarm, and each run ends
+# within a few points of that run. With a fifth of the messages lost it is behind from early on. While the network
 # is cut (shaded) it falls behind, and catches up soon after the halves have found each other again.
 
 # %% [markdown]

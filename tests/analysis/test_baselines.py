@@ -233,7 +233,9 @@ def test_the_same_seed_gives_the_same_result(digits: Task) -> None:
         for seed in (1, 1, 2)
     )
     assert one == again != other
-    assert sorted((look.node, look.steps) for look in one.looks) == [(n, steps) for n in range(3) for steps in (10, 20)]
+    assert sorted((score.node, score.steps) for score in one.scores) == [
+        (n, steps) for n in range(3) for steps in (10, 20)
+    ]
 
 
 def test_what_is_trained_with_can_be_changed(digits: Task) -> None:
