@@ -1,12 +1,14 @@
 """Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than forty healthy runs.
 
-    python analysis/bench/health.py [--json] [--steps 3000] [--only WORDS]
+    python analysis/bench/health.py [--json] [--steps 3000] [--only WORDS] [--set NAME=VALUE ...]
 
 Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is injected at step 500,
 where it does not begin with the run; *after* is how many steps later the first finding came. The others are whole runs
 of swarms (whole_runs.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
 *cost* is the share of the CPU time of the smallest preset's steps that the checks take. Exit status 1: a false alarm
 or a missed fault.
+
+--set changes a field of `HealthConfig`. It leaves out the runs that start other processes, which it cannot reach.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +31,12 @@ import whole_runs
 from gossip.data.store import Dataset, load_dataset
 from gossip.models.presets import PRESETS
 from gossip.spec.experiment import from_table
+from gossip.training import trainer as trainer_module
 from gossip.training.building import lone_trainer
+from gossip.training.config import HealthConfig
+from gossip.training.health import Health
 from gossip.training.trainer import Trainer
+from gossip.util.overrides import parse_overrides, with_overrides
 
 PLANTED_AT = 500
 
@@ -161,7 +167,10 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--steps", type=int, default=3_000)
     parser.add_argument("--only", default="", help="runs whose name has these words in it")
+    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="a field of HealthConfig")
     given = parser.parse_args()
+    config = with_overrides(HealthConfig(), parse_overrides(given.set))
+    trainer_module.Health = partial(Health, config=config)  # type: ignore[assignment, misc]
     rows: list[dict[str, Any]] = []
 
     def tell(row: dict[str, Any]) -> None:
@@ -181,7 +190,7 @@ def main() -> None:
             tell(row | {"is_right": not row["findings"]})
     for runs, is_sick in ((whole_runs.FAULTY_NODES, True), (whole_runs.HEALTHY, False)):
         for name, whole in runs.items():
-            if given.only in name:
+            if given.only in name and not (given.set and whole in whole_runs.IN_OTHER_PROCESSES):
                 with tempfile.TemporaryDirectory() as folder:
                     found = whole_runs.findings(whole(Path(folder)))
                 named = [whole_runs.FAULTY] if is_sick else []

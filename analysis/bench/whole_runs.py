@@ -151,6 +151,7 @@ def pytorch_loop(folder: Path) -> Path:
     return folder / "runs" / "loop"
 
 
+IN_OTHER_PROCESSES = (demo, restarted, own_pictures, own_table, pytorch_loop)
 HEALTHY: dict[str, Play] = {
     **{f"{nodes} nodes, {part}, {preset}": swarm(nodes, part, preset) for nodes, part, preset in PARTITIONS},
     "nodes come, go and return": swarm(8, "classes(3)", "lan", churn_per_min=1, step_s=0.05),

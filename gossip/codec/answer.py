@@ -1,4 +1,4 @@
-"""Encodes an answer, the second half of an exchange: by how much both sides move. About 90 bytes per block at 4 bits.
+"""Encodes an answer, the second half of an exchange: the update of both sides. About 90 bytes per block at 4 bits.
 
 The displacements are small whole numbers, called levels. They are sent as bit planes of their magnitudes, the higher of
 which lz4 shrinks, and one sign bit for each level that is not 0. Blocks that the responder could not read have no
@@ -74,10 +74,10 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     magnitudes = np.empty((offered.bits - 1, coordinates // 8), np.uint8)
     for bit, plane in enumerate(magnitudes):
         plane[:] = take_array(reader, f"plane_{bit}", coordinates // 8, "u1")
-    moved = bit_packing.count_nonzero(magnitudes)
-    signs = take_array(reader, "signs", bytes_for_bits(moved), "u1")
-    if moved % 8 and signs[-1] >> (moved % 8):
-        raise malformed(f"signs: a bit beyond the {moved} expected is set")
+    nonzero = bit_packing.count_nonzero(magnitudes)
+    signs = take_array(reader, "signs", bytes_for_bits(nonzero), "u1")
+    if nonzero % 8 and signs[-1] >> (nonzero % 8):
+        raise malformed(f"signs: a bit beyond the {nonzero} expected is set")
     copies = Copies(*take_quantised(reader, "copied", offered.lost)) if offered.lost else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()

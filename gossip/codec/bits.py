@@ -1,4 +1,4 @@
-"""Packs bits, symbols and plain numbers into the bytes of a part, little end first, and reads them again.
+"""Packs bits, symbols and plain numbers into the bytes of a part, little-endian, and reads them again.
 
 Unused bits of the last byte are 0, and decoding refuses any other: each value has one encoding only.
 """

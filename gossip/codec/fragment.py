@@ -13,8 +13,8 @@ from gossip.codec.bits import take_quantised, take_range_codes
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
 
 # A state is cut into about 64 fragments, of 17 to 134 kB each. The answer to a liveness probe waits until the fragment
-# before it has been sent: with 134 kB for every model, three nodes whose donor had a line of 256 kbit/s were declared
-# dead before they had their first fragment, again and again.
+# before it has been sent: with 134 kB for every model, three nodes whose donor had an uplink of 256 kbit/s were
+# declared dead before they had their first fragment, again and again.
 FRAGMENTS = 64
 BLOCKS_MIN, BLOCKS_MAX = 32, 256
 
@@ -24,7 +24,7 @@ class Fragment:
     """n consecutive blocks of a donor's state. A coordinate is level * peak / 127."""
 
     first: int  # index of the first block
-    range_codes: np.ndarray  # uint8[n]; 0: the block never moved
+    range_codes: np.ndarray  # uint8[n]; 0: the block has never changed
     x_peaks: np.ndarray  # float32[n], finite, 0..MAGNITUDE_MAX
     x_levels: np.ndarray  # int8[n * BLOCK], -127..127
     momentum_peaks: np.ndarray

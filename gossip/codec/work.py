@@ -1,6 +1,6 @@
 """Encodes what a member shows of its work: the losses of its latest steps, its parameters, and a part of a gradient.
 
-Parameters are sent with 24 of their 32 bits. That is a relative error of 1e-5, which a gradient hardly notices, and an
+Parameters are sent with 24 of their 32 bits. That is a relative error of 1e-5, which hardly changes a gradient, and an
 audit of a million parameters takes 3.2 MB instead of 4.2.
 """
 
@@ -47,7 +47,7 @@ def shown_of(dim: int, number: int) -> slice:
 
 def encode_work(work: Work) -> bytes:
     counts = _COUNTS.pack(work.shard, work.steps, work.samples, len(work.losses))
-    bits = work.x.astype("<f4").view("<u4") + np.uint32(0x80)  # to the nearest of the values that 24 bits can tell
+    bits = work.x.astype("<f4").view("<u4") + np.uint32(0x80)  # round to the nearest 24-bit value
     return join(
         Part("counts", counts, is_uniform=True),
         Part("losses", work.losses.astype("<f4").tobytes(), is_uniform=True),

@@ -1,7 +1,7 @@
 """The upload or the download of one simulated host, with its bandwidth. Links take turns, slice by slice.
 
-TCP connections share a line in the same way. A ping to one peer therefore does not wait for megabytes queued for
-another, only for earlier messages on its own link. Unlimited bandwidth costs no event at all.
+TCP connections share an access link in the same way. A ping to one peer therefore does not wait for megabytes queued
+for another, only for earlier messages on its own link. Unlimited bandwidth costs no event at all.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Any
 
 from gossip.sim.world import World
 
-# A message passes a line in eight slices, and each goes on to the next line at once. If only whole messages did, two
-# equal lines in a row would take twice the time of one.
+# A message passes an access link in eight slices, and each is forwarded at once. If only whole messages were, two equal
+# access links in a row would take twice the time of one.
 SLICES = 8
 SLICE_BYTES_MIN, SLICE_BYTES_MAX = 1_500, 16_384
 
 
-OnPart = Callable[..., None]  # is given the bytes that have passed the line, whether they are the last, and more
+OnPart = Callable[..., None]  # (bytes that have passed, whether they are the last, *the sender's arguments)
 
 
 @dataclass(slots=True)
@@ -31,8 +31,8 @@ class _Message:
     given: tuple[Any, ...]
 
 
-class Line:
-    """One queue for each link, served in turn."""
+class AccessLink:
+    """A bandwidth shared by links to several peers: one queue for each, served round-robin."""
 
     def __init__(self, world: World, bytes_per_s: Callable[[], float]) -> None:
         """bytes_per_s: asked for every slice; math.inf for no limit."""

@@ -49,9 +49,9 @@ class Conditions:
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
-    regions: int = 1  # the nodes are dealt out to so many, in turn
+    regions: int = 1  # nodes are assigned to them round-robin
     region_delay_s: float = 0.04  # added one way between nodes of different regions
-    region_bytes_per_s: float = math.inf  # from one region to all others: a line that its nodes share
+    region_bytes_per_s: float = math.inf  # from one region to all others: an uplink that its nodes share
 
     def __post_init__(self) -> None:
         """Raises SpecError where a figure makes no sense."""

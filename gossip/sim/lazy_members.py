@@ -1,4 +1,4 @@
-"""Members of a simulated swarm that claim work they did not do. They lie as well as one can without doing it.
+"""Members of a simulated swarm that claim work they did not do. Each cheats as well as it can without that work.
 
 All of them take part in exchanges like anybody else, so the model that they show is as good as everybody's.
 """
@@ -13,9 +13,9 @@ import numpy as np
 from gossip.codec.work import Work
 from gossip.training.trainer import Trainer
 
-SPREAD = 0.3  # of invented losses, relative to their mean: as of real ones with 32 samples
+SPREAD = 0.3  # of invented losses, relative to their mean: that of real batches of 32 samples
 WATCHED_STEPS = 20  # that a member makes after an audit, in case another follows
-IDLE_EVERY, IDLE_STEPS = 1_000, 500  # of so many steps the second half is not made
+IDLE_EVERY, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
 
 
 class LazyTrainer(Trainer):
@@ -52,7 +52,7 @@ class WatchedTrainer(LazyTrainer):
 
 
 class PausingTrainer(LazyTrainer):
-    """Makes half of the steps that it claims, in turns."""
+    """Makes half of the steps that it claims: it alternates between working and idling."""
 
     def _is_busy(self) -> bool:
         return self.steps % IDLE_EVERY < IDLE_EVERY - IDLE_STEPS
@@ -73,7 +73,7 @@ class CopyingTrainer(LazyTrainer):
 
 
 class RandomTrainer(LazyTrainer):
-    """Moves its model at random, and shows a random gradient."""
+    """Adds random updates to its model, and shows a random gradient."""
 
     def step(self) -> float:
         noise = np.random.default_rng([self._order_seed, self.steps]).normal(size=self.model.dim)

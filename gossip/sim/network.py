@@ -32,7 +32,7 @@ from gossip.protocol.interface.wire_events import (
     LinkUp,
     WireEvent,
 )
-from gossip.sim.access_link import Line
+from gossip.sim.access_link import AccessLink
 from gossip.sim.world import World
 
 SILENCE_S = 4.0  # until missing heartbeats end the link to a silent peer
@@ -52,7 +52,7 @@ class NetworkModel:
     link_life_s: float = math.inf  # connections break by themselves after this long on average
     strays: float = 0.0  # share of messages under way when a connection breaks that still arrive, later
     region_delay_s: float = 0.0  # added to the delay between hosts of different regions
-    region_bytes_per_s: float = math.inf  # from one region to all others: a line that its hosts share
+    region_bytes_per_s: float = math.inf  # from one region to all others: an uplink that its hosts share
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +79,14 @@ class _Link:
 
 
 @dataclass(slots=True, eq=False)
-class _Cargo:
-    """A message under way."""
+class _Transit:
+    """A message in transit."""
 
     link: _Link
     sender: bytes
     receiver: bytes
     arrive: Callable[[], None]
-    on_nobody: Callable[[], None]  # called instead where the other end of the link is gone
+    on_peer_gone: Callable[[], None]  # called instead where the other end of the link is gone
 
 
 @dataclass(slots=True)
@@ -94,8 +94,8 @@ class _Host:
     deliver: Callable[[WireEvent], None]
     address: str
     ledger: Ledger
-    uplink: Line
-    downlink: Line
+    uplink: AccessLink
+    downlink: AccessLink
     links: dict[bytes, _Link] = field(default_factory=dict)
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
     recorded_before: int = 0  # bytes in the ledger before this start
@@ -115,7 +115,7 @@ class Network:
         self._hosts: dict[bytes, _Host] = {}
         self._cut: dict[tuple[bytes, bytes], None] = {}
         self._shut: dict[tuple[bytes, str], None] = {}
-        self._region_lines: dict[int, Line] = {}  # from each region to all others
+        self._region_uplinks: dict[int, AccessLink] = {}  # from each region to all others
 
     def attach(self, key: bytes, address: str, ledger: Ledger, deliver: Callable[[WireEvent], None]) -> SimTransport:
         """Add a host. Returns the transport for its engine."""
@@ -128,8 +128,8 @@ class Network:
             own = self.places.get(key, ORDINARY).download_bytes_per_s
             return self.model.download_bytes_per_s if own is None else own
 
-        lines = Line(self._world, up), Line(self._world, down)
-        self._hosts[key] = _Host(deliver, address, ledger, *lines, recorded_before=_recorded_bytes(ledger))
+        access_links = AccessLink(self._world, up), AccessLink(self._world, down)
+        self._hosts[key] = _Host(deliver, address, ledger, *access_links, recorded_before=_recorded_bytes(ledger))
         return SimTransport(self, key)
 
     def crash(self, key: bytes) -> None:
@@ -159,7 +159,7 @@ class Network:
         self._cut.clear()
 
     def shut(self, key: bytes, address: str) -> None:
-        """Put a firewall before one address of a host: whoever dials it gets no answer."""
+        """Put a firewall in front of one address of a host: whoever dials it gets no answer."""
         self._shut[key, address] = None
 
     def open(self, key: bytes, address: str) -> None:
@@ -175,7 +175,7 @@ class Network:
                 meter.settle(now)
 
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
-        """(bytes in a host's ledger since `attach`, bytes given to its line). Both without heartbeats."""
+        """(bytes in a host's ledger since `attach`, bytes given to its uplink). Both without heartbeats."""
         host = self._hosts[key]
         return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.carried
 
@@ -240,13 +240,13 @@ class Network:
             receiver.ledger.record("received", kind, size)
             receiver.deliver(FramesReceived(key, tuple(frames)))
 
-        def on_nobody() -> None:
+        def on_peer_gone() -> None:
             if link.is_broken:
                 self._deliver_late(key, peer, arrive)
             else:
                 self._close(key, peer, link, "connection reset")
 
-        self._carry(link, key, peer, arrive, on_nobody, size)
+        self._carry(link, key, peer, arrive, on_peer_gone, size)
         return True
 
     # -- Links and messages --------------------------------------------------------------------------
@@ -259,12 +259,12 @@ class Network:
         here, there = self.places.get(a, ORDINARY), self.places.get(b, ORDINARY)
         return here.delay_s + there.delay_s + (self.model.region_delay_s if here.region != there.region else 0.0)
 
-    def _region_line(self, key: bytes) -> Line:
-        """The line from a host's region to all others."""
+    def _region_uplink(self, key: bytes) -> AccessLink:
+        """The uplink from a host's region to all others."""
         region = self.places.get(key, ORDINARY).region
-        if region not in self._region_lines:
-            self._region_lines[region] = Line(self._world, lambda: self.model.region_bytes_per_s)
-        return self._region_lines[region]
+        if region not in self._region_uplinks:
+            self._region_uplinks[region] = AccessLink(self._world, lambda: self.model.region_bytes_per_s)
+        return self._region_uplinks[region]
 
     def _jittered(self, extra_s: float) -> float:
         model = self.model
@@ -309,7 +309,7 @@ class Network:
     def _deliver_late(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
         """A message whose connection broke is mostly lost; some arrive over the next one, out of order, maybe twice."""
 
-        def turn_up() -> None:
+        def arrive_late() -> None:
             host = self._hosts.get(receiver)
             if host is not None and sender in host.links and (sender, receiver) not in self._cut:
                 arrive()
@@ -317,7 +317,7 @@ class Network:
         rng = self._world.rng
         if rng.random() < self.model.strays:
             for _ in range(1 + (rng.random() < STRAY_TWICE_SHARE)):
-                self._world.after(STRAY_S * rng.random(), turn_up)
+                self._world.after(STRAY_S * rng.random(), arrive_late)
 
     def _carry(
         self,
@@ -325,48 +325,48 @@ class Network:
         sender: bytes,
         receiver: bytes,
         arrive: Callable[[], None],
-        on_nobody: Callable[[], None] = lambda: None,
+        on_peer_gone: Callable[[], None] = lambda: None,
         size: int = 0,
     ) -> None:
-        """Send `size` bytes over a link, in order, then call `arrive`; `on_nobody` where the other end is gone."""
-        cargo, host = _Cargo(link, sender, receiver, arrive, on_nobody), self._hosts.get(sender)
+        """Send `size` bytes over a link, in order, then call `arrive`; `on_peer_gone` where the other end is gone."""
+        transit, host = _Transit(link, sender, receiver, arrive, on_peer_gone), self._hosts.get(sender)
         if host is None:
-            self._leave(size, True, cargo)
+            self._leave(size, True, transit)
         else:
-            host.uplink.send(link, size, self._leave, cargo)
+            host.uplink.send(link, size, self._leave, transit)
 
-    def _leave(self, part: float, is_last: bool, cargo: _Cargo) -> None:
+    def _leave(self, part: float, is_last: bool, transit: _Transit) -> None:
         """A part has passed its sender's upload."""
-        if cargo.link.is_between_regions:
-            self._region_line(cargo.sender).send(cargo.link, part, self._travel, cargo, is_last)
+        if transit.link.is_between_regions:
+            self._region_uplink(transit.sender).send(transit.link, part, self._travel, transit, is_last)
         else:
-            self._travel(part, True, cargo, is_last)
+            self._travel(part, True, transit, is_last)
 
-    def _travel(self, part: float, is_through: bool, cargo: _Cargo, is_last: bool) -> None:
+    def _travel(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
         """A part is on its way, which takes the link's delay."""
         # Strictly after the message before it: at equal times the seed would decide which comes first.
-        link, now = cargo.link, self._world.now()
-        arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[cargo.receiver] + 1e-9)
-        link.last_arrival_at[cargo.receiver] = arrives_at
-        self._world.after(arrives_at - now, self._come_in, part, cargo, is_last and is_through)
+        link, now = transit.link, self._world.now()
+        arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[transit.receiver] + 1e-9)
+        link.last_arrival_at[transit.receiver] = arrives_at
+        self._world.after(arrives_at - now, self._reach_receiver, part, transit, is_last and is_through)
 
-    def _come_in(self, part: float, cargo: _Cargo, is_last: bool) -> None:
+    def _reach_receiver(self, part: float, transit: _Transit, is_last: bool) -> None:
         """A part is at its receiver's download."""
-        host = self._hosts.get(cargo.receiver)
+        host = self._hosts.get(transit.receiver)
         if host is not None:
-            host.downlink.send(cargo.link, part, self._end_journey, cargo, is_last)
+            host.downlink.send(transit.link, part, self._received, transit, is_last)
         elif is_last:
-            self._end_journey(part, True, cargo, True)
+            self._received(part, True, transit, True)
 
-    def _end_journey(self, part: float, is_through: bool, cargo: _Cargo, is_last: bool) -> None:
+    def _received(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
         """A part has passed the download: with the last one the message is there."""
-        if not (is_last and is_through) or (cargo.sender, cargo.receiver) in self._cut:
+        if not (is_last and is_through) or (transit.sender, transit.receiver) in self._cut:
             return
-        host = self._hosts.get(cargo.receiver)
-        if host is None or host.links.get(cargo.sender) is not cargo.link:
-            cargo.on_nobody()
+        host = self._hosts.get(transit.receiver)
+        if host is None or host.links.get(transit.sender) is not transit.link:
+            transit.on_peer_gone()
         else:
-            cargo.arrive()
+            transit.arrive()
 
     def _close(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
         """`peer` has closed its end: `key` notices after it has received everything sent before."""
@@ -385,11 +385,11 @@ class Network:
             self._hosts[key].deliver(event)
 
     def _notice_silence(self, key: bytes, peer: bytes, link: _Link) -> None:
-        def look() -> None:
+        def check() -> None:
             if (key, peer) in self._cut or (peer, key) in self._cut:
                 self._end(key, peer, link, "heartbeats ceased")
 
-        self._world.after(SILENCE_S, look)
+        self._world.after(SILENCE_S, check)
 
 
 def _recorded_bytes(ledger: Ledger) -> int:

@@ -38,13 +38,13 @@ class Quadratic:
         gradient: NDArray[np.float32],
     ) -> float:
         """Returns the loss. Writes x - t into `gradient`: dim times the loss's derivative."""
-        away = x[: self.dim] - self._target(labels)
-        gradient[: self.dim] = away
-        return _squared_norm(away) / (2 * self.dim)
+        offset = x[: self.dim] - self._target(labels)
+        gradient[: self.dim] = offset
+        return _squared_norm(offset) / (2 * self.dim)
 
     def evaluate(self, x: NDArray[np.float32], images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> Evaluation:
-        away = x[: self.dim] - self._target(labels)
-        loss = _squared_norm(away) / (2 * self.dim)
+        offset = x[: self.dim] - self._target(labels)
+        loss = _squared_norm(offset) / (2 * self.dim)
         return Evaluation(loss, 1 / (1 + loss), np.zeros(len(labels), np.uint16))
 
     def _target(self, labels: NDArray[np.uint16]) -> NDArray[np.float32]:

@@ -12,7 +12,7 @@ from typing import Any
 
 
 class World:
-    """The clock of a simulation, and the events that move it on."""
+    """The clock of a simulation, and the events that advance it."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)

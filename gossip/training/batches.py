@@ -27,7 +27,7 @@ class Batches:
         order_seed: int,
         augmentation: Augmentation,
     ) -> None:
-        """samples: int64[m], indices of training samples, or who deals them out. batch_max: size of the largest batch.
+        """samples: int64[m], indices of training samples, or a sampler. batch_max: size of the largest batch.
 
         order_seed: decides the order of the samples and how they are augmented.
         """

@@ -164,8 +164,8 @@ class EffectStages:
             body = None if fragment is None else self._body(encode_fragment(fragment))
             return ev.FragmentReady(effect.peer, effect.index, body)
 
-        # Not on the trainer's thread: with steps of 0.2 s a joining node on a line of 100 mbit/s waited for the end of
-        # steps, not for its line.
+        # Not on the trainer's thread: with steps of 0.2 s a joining node on a connection of 100 mbit/s spent its time
+        # waiting for steps to end, not for the network.
         return [Stage(Where.CODEC, read), Stage(Where.CODEC, encode)]
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:

@@ -29,7 +29,7 @@ BETAS, EPSILON = (0.9, 0.999), 1e-8  # of Adam, as in its paper
 
 # Parameters that a link updates at once, in some 5 ms. Between two parts the trainer serves exchanges: a whole step
 # over 125 million parameters takes 0.2 s, and an exchange had to wait for the end of three (analysis/bench/large.py
-# measures two nodes with such a model on a line of 100 mbit/s).
+# measures two nodes with such a model on a connection of 100 mbit/s).
 PART = 1 << 22
 
 
@@ -37,7 +37,7 @@ class Step(NamedTuple):
     """One step, as a link sees it. The link may change x and gradient."""
 
     segments: NDArray[np.void]  # SEGMENT rows of gossip.kernels.optimizer
-    parts: list[NDArray[np.void]]  # the same numbers, at most PART at a time
+    parts: list[NDArray[np.void]]  # the same parameters, at most PART at a time
     meanwhile: Callable[[], None]  # called between parts; may change x
     x: Vector
     gradient: Vector
@@ -45,7 +45,7 @@ class Step(NamedTuple):
     number: int  # counts from 1 since the state was empty
 
     def by_parts(self) -> Iterator[NDArray[np.void]]:
-        """The parts in turn, for links that update each number on its own. Calls `meanwhile` if there are several."""
+        """The parts in turn, for element-wise links. Calls `meanwhile` if there are several."""
         for part in self.parts:
             if len(self.parts) > 1:
                 self.meanwhile()
@@ -99,7 +99,7 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Link:
 
 
 def adamw(decay: float) -> Link:
-    """Adam with decoupled weight decay. Its state is `mean` and `square`: moving averages of the gradient's."""
+    """Adam with decoupled weight decay. Its state is `mean` and `square`: the gradient's first two moments."""
 
     def update(step: Step, state: State) -> None:
         for part in step.by_parts():
@@ -136,7 +136,7 @@ def chain_of(spec: TrainSpec) -> Link:
 
 
 def parts_of(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
-    """The segments cut into parts of at most PART numbers, in the same order; one part for most models."""
+    """The segments cut into parts of at most PART parameters, in the same order; one part for most models."""
     if sum(int(row["end"] - row["start"]) for row in segments) <= PART:
         return [segments]
     parts: list[list[tuple[int, int, int]]] = [[]]
@@ -187,7 +187,7 @@ class Optimizer:
         return SecondMoments(self.arrays["square"], self.arrays["mean"], least(BETAS, self.updates))
 
     def on_foreign_x(self) -> None:
-        """Part of x was loaded from another node: set state that is not given along, Adam's moments, to 0."""
+        """Part of x was loaded from another node: reset Adam's moments, which do not come with it."""
         if self.momentum is None and self.updates:
             self.updates = 0
             for array in self.arrays.values():

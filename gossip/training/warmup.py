@@ -93,9 +93,9 @@ def _compile_with(count: int, names: list[str], on_step: OnStep) -> None:
 
 
 def _helper() -> subprocess.Popen[bytes]:
-    words = [sys.executable, "-m", "gossip", "warmup", "--helper"]
+    command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
     pipe = subprocess.PIPE
-    return subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
+    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
 
 
 def _steps() -> Iterator[tuple[str, Callable[[], object]]]:

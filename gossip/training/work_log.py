@@ -1,7 +1,7 @@
-"""Remembers the loss of each recent step, by which others can tell that it was made.
+"""Records the loss of each recent step, as evidence for audits that the step was made.
 
 A loss costs nothing to keep, and cannot be known without the step's forward pass. Which samples a step took follows
-from the node's key, so `audit.py` can compute it again.
+from the node's key, so `audit.py` can recompute it.
 """
 
 from __future__ import annotations

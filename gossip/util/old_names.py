@@ -315,6 +315,7 @@ RENAMED = {
     "gossip.protocol.connections.split_detection": {"Views": "SplitDetection"},
     "gossip.protocol.exchanging.token_bucket": {"Bucket": "TokenBucket"},
     "gossip.runs.node_result": {"outcome_of": "node_result"},
+    "gossip.sim.access_link": {"Line": "AccessLink"},
     "gossip.sim.exchange_audit": {"Witness": "ExchangeAudit", "WitnessedWorkers": "AuditedWorkers"},
     "gossip.sim.machine": {"Pace": "Timing"},
     "gossip.sim.quadratic": {"Bowl": "Quadratic", "bowl_data": "quadratic_data"},

@@ -28,7 +28,7 @@ def a_trainer(dataset: Dataset, *augment: str) -> Trainer:
     return Trainer(TrainSpec(augment=augment), 1, model, dataset, np.arange(300), order_seed=9)
 
 
-def test_without_augmentation_the_picked_samples_are_what_comes(glyphs: Dataset) -> None:
+def test_without_augmentation_a_batch_is_the_picked_samples(glyphs: Dataset) -> None:
     own, other = (Batches(glyphs, np.arange(50, 90), 64, 3, Augmentation()) for _ in range(2))
     for batch in (64, 7, 33):
         picked = other.sampler.next_batch(batch)
@@ -36,8 +36,8 @@ def test_without_augmentation_the_picked_samples_are_what_comes(glyphs: Dataset)
         assert (images == glyphs.train_images[picked]).all() and (labels == glyphs.train_labels[picked]).all()
 
 
-def test_what_is_missing_has_the_mean_colour(glyphs: Dataset) -> None:
-    """So that the model, which subtracts it, sees about 0 there. Four images of nine have moved down."""
+def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
+    """So that the model, which subtracts it, sees about 0 there. Four images in nine are shifted down."""
     images, _ = Batches(glyphs, np.arange(100), 64, 3, Augmentation(margin=4)).next(64, 0)
     mean = round(255 * RECIPE.mean[0])
     assert 0.25 < (images[:, 0] == mean).all((1, 2)).mean() < 0.65

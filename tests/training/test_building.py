@@ -1,4 +1,4 @@
-"""What the spec says of the network's numbers must reach it."""
+"""The experiment's settings reach the model that is built from it."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ def clipped(gradients: Gradients, longest: float) -> Gradients:
     ("optimizer", "twin"), [("sgd", twin_sgd), ("nesterov", twin_sgd), ("adamw", twin_adamw)], ids=lambda p: str(p)[:8]
 )
 def test_ten_steps_go_where_the_formula_goes(optimizer: str, twin: Callable[..., np.ndarray], longest: float) -> None:
-    """Trained parameters by the formula; statistics by their own rate, unclipped and undecayed; nothing else moves."""
+    """Trained parameters by the formula; statistics at their own rate, unclipped and undecayed; the rest stays."""
     rng = np.random.default_rng(4)
     spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=longest)  # type: ignore[arg-type]
     start = rng.normal(size=LENGTH).astype(np.float32)
@@ -79,7 +79,7 @@ def test_ten_steps_go_where_the_formula_goes(optimizer: str, twin: Callable[...,
 
 
 def test_a_short_gradient_is_left_alone() -> None:
-    """To the bit: clipping that does not clip must not cost a rounding."""
+    """Bit for bit: clipping that does not clip must not cost a rounding."""
     x, gradient = np.zeros(LENGTH, np.float32), np.full(LENGTH, 0.1, np.float32)
     own = Optimizer(TrainSpec(clip=1.0), SEGMENTS, LENGTH)
     own.step(x, gradient, RATE)
@@ -103,7 +103,7 @@ def a_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settings:
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "adamw"])
-def test_a_restored_trainer_goes_on_to_the_bit(glyphs: Dataset, optimizer: str) -> None:
+def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: str) -> None:
     """Moments and their count come back by name; without the count Adam's correction would begin again."""
     trainer = a_trainer(glyphs, optimizer, clip=0.5)
     for _ in range(5):
@@ -116,7 +116,7 @@ def test_a_restored_trainer_goes_on_to_the_bit(glyphs: Dataset, optimizer: str) 
     assert (again.x == trainer.x).all()
 
 
-def test_adam_is_adam_in_a_trainer_too(glyphs: Dataset) -> None:
+def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
     """A newcomer takes x, and running statistics in it; its moments begin at 0 with their count."""
     donor, newcomer = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "adamw", order_seed=2)
     first = [trainer.step() for trainer in (donor, newcomer) for _ in range(20)]
@@ -133,7 +133,7 @@ def test_adam_is_adam_in_a_trainer_too(glyphs: Dataset) -> None:
     assert newcomer.optimizer.updates == 1
 
 
-def test_a_node_that_came_back_and_turned_the_swarm_down_has_its_moments_again(glyphs: Dataset) -> None:
+def test_a_restarted_node_that_drops_the_swarm_s_state_keeps_its_moments(glyphs: Dataset) -> None:
     donor, back = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "adamw", order_seed=2)
     for _ in range(5):
         back.step()
@@ -170,7 +170,7 @@ def test_a_state_of_another_optimizer_is_refused(glyphs: Dataset) -> None:
 @pytest.mark.parametrize("part", [7, 40, 64, 1000])
 @pytest.mark.parametrize("spec", [TrainSpec(clip=1.0), TrainSpec(optimizer="adamw")])
 def test_a_long_step_in_parts_is_the_same_step(spec: TrainSpec, part: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others may have x between two parts, and never in a model of one part."""
+    """Exchanges are served between two parts, and never during a step of one part."""
     whole = Optimizer(spec, SEGMENTS, LENGTH)
     monkeypatch.setattr(optimizers, "PART", part)
     in_parts, turns = Optimizer(spec, SEGMENTS, LENGTH), []
@@ -181,5 +181,5 @@ def test_a_long_step_in_parts_is_the_same_step(spec: TrainSpec, part: int, monke
         whole.step(x, gradient.copy(), 0.1)
         in_parts.step(other, gradient.copy(), 0.1, lambda: turns.append(1))
     assert np.array_equal(x, other)
-    moved = sum(int(row["end"] - row["start"]) for row in SEGMENTS)
-    assert len(turns) == (3 * -(-moved // part) if moved > part else 0)
+    updated = sum(int(row["end"] - row["start"]) for row in SEGMENTS)
+    assert len(turns) == (3 * -(-updated // part) if updated > part else 0)

@@ -51,7 +51,7 @@ def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_pat
 
 
 def test_the_test_leaves_the_schedule_out(tmp_path: Path) -> None:
-    """The first step is taken at the first rate, not at the warm-up's zero: x moves."""
+    """The first step is taken at the first rate, not at the warm-up's zero, so x changes."""
     alone = trainer(tmp_path, 0.1)
     before = alone.x.copy()
     range_test(alone, [1e-3], lambda done, loss: None)

@@ -59,9 +59,17 @@ def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Train
     return one, other
 
 
-def test_exchanges_bring_statistics_together_and_leave_them_sane(glyphs: Dataset) -> None:
+@pytest.fixture(scope="module")
+def together(glyphs: Dataset) -> tuple[Trainer, Trainer]:
+    """Two trainers that have exchanged. Tests must not change them."""
+    return trained_pair(glyphs, True)
+
+
+def test_exchanges_bring_statistics_together_and_leave_them_sane(
+    glyphs: Dataset, together: tuple[Trainer, Trainer]
+) -> None:
     """And momentum that is averaged stays 0 where there is nothing to step."""
-    apart, together = trained_pair(glyphs, False), trained_pair(glyphs, True)
+    apart = trained_pair(glyphs, False)
     gaps = [np.abs(statistics_of(one) - statistics_of(other)).mean() for one, other in (apart, together)]
     assert gaps[1] < 0.5 * gaps[0]
     for trainer in together:
@@ -74,9 +82,9 @@ def test_exchanges_bring_statistics_together_and_leave_them_sane(glyphs: Dataset
         assert math.isfinite(trainer.look().loss)
 
 
-def test_a_joiner_has_the_donor_s_statistics(glyphs: Dataset) -> None:
+def test_a_joiner_has_the_donor_s_statistics(glyphs: Dataset, together: tuple[Trainer, Trainer]) -> None:
     """In 8 bits, without a step of its own: judged on held-out samples it is as good as the donor, or nearly."""
-    donor, _ = trained_pair(glyphs, True)
+    donor, _ = together
     joiner = a_trainer(glyphs, 3)
     fresh = joiner.look()
     joiner.replica.begin_loading()
@@ -88,9 +96,10 @@ def test_a_joiner_has_the_donor_s_statistics(glyphs: Dataset) -> None:
     assert joiner.look().loss < donor.look().loss + 0.1 < fresh.loss
 
 
-def test_a_variance_below_zero_does_no_harm_and_goes_away(glyphs: Dataset) -> None:
+def test_a_variance_below_zero_does_no_harm_and_goes_away(glyphs: Dataset, together: tuple[Trainer, Trainer]) -> None:
     """Averaging rounds: a variance near 0 may come out of it with the wrong sign."""
-    trainer, _ = trained_pair(glyphs, True)
+    trainer = a_trainer(glyphs, 1)
+    trainer.restore(together[0].state())
     assert isinstance(trainer.model, Model)
     variance = named_parameters(trainer.x, trainer.model.layout)["1.batchnorm.variance"]
     variance[:2] = -0.01

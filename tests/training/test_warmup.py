@@ -12,7 +12,7 @@ import pytest
 
 import gossip
 
-# A kernel that an earlier test has left in the disk cache is loaded without a word, so signatures are compared.
+# A kernel that an earlier test has left in the disk cache is loaded silently, so signatures are compared.
 CODE = """
 import gc, tempfile
 import numpy as np
@@ -70,7 +70,7 @@ print(compiled)
 
 
 def test_a_run_compiles_nothing_that_warm_up_left() -> None:
-    """Else a node would stand still for seconds without a word, at its start or in its first exchange."""
+    """Else a node would stall silently for seconds, at its start or in its first exchange."""
     run = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
     assert run.stdout.strip() == "[]"
@@ -78,13 +78,13 @@ def test_a_run_compiles_nothing_that_warm_up_left() -> None:
 
 @pytest.mark.slow
 def test_on_a_new_machine_helpers_compile_for_us(tmp_path: Path) -> None:
-    """One for each core; we load what they have left, and tell every step once. The next time nothing is compiled."""
+    """One for each core; we load what they have left, and report every step once. The next time nothing is compiled."""
     for name in ("gossip", "datasets"):
         source = Path(gossip.__file__).parents[1] / name
         shutil.copytree(source, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     for code in (COLD, CODE):
-        words = [sys.executable, "-c", code]
-        run = subprocess.run(words, capture_output=True, text=True, cwd=tmp_path, env=environment)
+        command = [sys.executable, "-c", code]
+        run = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
         assert run.returncode == 0, run.stderr
         assert run.stdout.strip() == "[]" or (code == COLD and os.cpu_count() == 1)
