@@ -121,8 +121,10 @@ def set_(setting: str, where: str, key_file: Path | None, as_json: bool) -> None
 def ban(where: str, member: str, key_file: Path | None, as_json: bool) -> None:
     """Throw a member out of a running swarm, for good.
 
-    NAME or KEY is what `gossip status` shows for it. Its node ends, and no other member connects to it any more, even
-    after a restart. This cannot be undone.
+    NAME or KEY is what `gossip status` shows for it under "node" or "name". Its node ends, and no other member connects
+    to it any more, even after a restart. This cannot be undone.
+
+    Members choose their names themselves. If a name could mean several members, nobody is banned: give the key.
 
     The swarm also gets a new secret key, so nobody can join with an earlier ticket, or with what the banned node knows.
     All other members go on, and those that are away now can come back. To let others join, give them the new ticket
@@ -130,7 +132,7 @@ def ban(where: str, member: str, key_file: Path | None, as_json: bool) -> None:
 
     Ban all nodes of that person: those that had joined before the ban stay members.
 
-    Members of version 0.1.0 ignore bans.
+    Members older than version 0.3.0 ignore bans.
 
     Example: gossip ban runs/mnist-mlp 3f9a01c2
     """
@@ -199,7 +201,8 @@ def tell_swarm(
     click.echo(_said(shown or f"{name} {member or value}".strip(), result, silent))
     if member:
         click.echo(
-            "Members of version 0.1.0 ignore bans, and let others in with old tickets. " * bool(silent) + NEW_TICKET
+            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " * bool(silent)
+            + NEW_TICKET
         )
         click.echo(f"gossip node --join {told.ticket}" if told.ticket else "gossip ticket RUN, where a node runs")
         result["ticket"] = told.ticket

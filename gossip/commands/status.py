@@ -26,6 +26,8 @@ def status(where: str, as_json: bool, watch: bool) -> None:
 
     Asks any member that answers. If none does, shows the last state in the run's folder on this machine.
 
+    "name" is what a member calls itself, with `gossip identity --name` or `gossip node --name`. Nobody verifies it.
+
     Without an argument, shows the newest run in runs/. A member's address needs a run of that swarm in runs/.
     """
     from gossip.live.find_swarm import find_swarm

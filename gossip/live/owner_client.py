@@ -6,15 +6,17 @@ import contextlib
 import math
 import secrets
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import FoundSwarm
-from gossip.net.client import Seen, SwarmClient
+from gossip.net.client import ANSWER_TIMEOUT_S, Seen, SwarmClient
+from gossip.net.member_names import MemberNames
 from gossip.net.tickets import SEEDS_MAX, mint
-from gossip.protocol.interface.messages import KEY_BYTES, Command, SwarmKey
+from gossip.protocol.interface.messages import KEY_BYTES, NAME_CHARS_MAX, Command, SwarmKey
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
@@ -132,14 +134,62 @@ def _keep_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:
 
 
 def key_to_ban(client: SwarmClient, found: FoundSwarm, given: str, names: dict[str, str]) -> str:
-    """The key, in hex, of the member with this name or key; see `one_of`. Raises GossipError.
+    """The key, in hex, of the member with this name or key; see `member_to_ban`. Raises GossipError.
 
     A member that has gone can be banned too, before it comes back.
     """
-    client.look()
-    living = [seen.update.key.hex() for seen in client.living()]
     swarm = read_swarm_file(found.run.path) if found.run is not None else None
-    return one_of(living, [key.hex() for key in client.members], given, names, swarm.key if swarm is not None else "")
+    own = swarm.key if swarm is not None else ""
+    client.look()
+    if len(given) <= NAME_CHARS_MAX:
+        client.collect_names()
+        if claimants := [key for key in client.members if client.names.may_be_called(key, given)]:
+            client.collect_names(ANSWER_TIMEOUT_S, also=[*claimants[:SHOWN_MAX], bytes.fromhex(own)])
+    living = [seen.update.key.hex() for seen in client.living()]
+    known = [key.hex() for key in client.members]
+    return member_to_ban(living, known, given, names, own, client.names, client.banned)
+
+
+def member_to_ban(
+    living: list[str],
+    known: list[str],
+    given: str,
+    names: dict[str, str],
+    own: str,
+    chosen: MemberNames,
+    banned: Collection[str] = (),
+) -> str:
+    """As `one_of`, but `given` may also be the name that a member chose. Raises SpecError.
+
+    Anybody can choose any name, and a ban cannot be undone. So a chosen name counts only if it cannot mean anybody
+    else, living or gone, and if the member told it to us or to the node `own`: other members could lie about it.
+    """
+    meant = _meant(living, known, given, names)
+    claimants = [
+        key
+        for key in known
+        if key not in banned and names.get(key[:8]) != given and chosen.may_be_called(bytes.fromhex(key), given)
+    ]
+    claims = {key: claim for key in known if (claim := chosen.of(bytes.fromhex(key))) is not None}
+    shown = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
+    if set(claimants) <= set(meant):
+        return _only(meant, living, given, shown, own)
+    if len(both := list(dict.fromkeys([*meant, *claimants]))) > 1:
+        # In full: the name may be the beginning of another member's key.
+        keys = ", ".join(f"{shown.get(key[:8], 'no name')} ({key})" for key in both[:SHOWN_MAX])
+        raise SpecError(f"{given}: {len(both)} members have this name or one like it; give the key of one: {keys}")
+    (key,) = claimants
+    if key == own:
+        return _only([key], living, given, shown, own)
+    if key in claims and claims[key].name != given:
+        doubt = "no member has exactly this name"
+    elif not chosen.is_confirmed(bytes.fromhex(key), given, trusted=bytes.fromhex(own)):
+        doubt = "this name is known only through other members, who could lie"
+    elif unknown := sum(other not in claims for other in living):
+        doubt = f"the names of {unknown} of the members are not known, and could be the same"
+    else:
+        return key
+    raise SpecError(f"{given}: {doubt}; if you mean {_listed([key], shown)}, give its key")
 
 
 def point_to_go_back_to(run: RunFolder | None, given: str, now: float) -> tuple[int, float]:
@@ -176,20 +226,29 @@ def one_of(living: list[str], known: list[str], given: str, names: dict[str, str
 
     names: {first 8 hex digits of a key: name}. own: the key of the asking person's node, which is never chosen.
     """
+    meant = _meant(living, known, given, names)
+    has_nameless = not meant and any(key != own and key[:8] not in names for key in living)
+    return _only(
+        meant, living, given, names, own, ". For a name that gossip thanks shows, give the key beside it" * has_nameless
+    )
 
+
+def _meant(living: list[str], known: list[str], given: str, names: dict[str, str]) -> list[str]:
     def is_meant(key: str) -> bool:
         return names.get(key[:8]) == given or (len(given) >= KEY_DIGITS_MIN and key.startswith(given.lower()))
 
-    meant = list(filter(is_meant, living)) or list(filter(is_meant, known))
+    return list(filter(is_meant, living)) or list(filter(is_meant, known))
+
+
+def _only(meant: list[str], living: list[str], given: str, names: dict[str, str], own: str, hint: str = "") -> str:
+    """The one key in `meant`, unless it is `own`. Raises SpecError, which lists who is there."""
     if len(meant) == 1 and meant[0] != own:
         return meant[0]
     if len(meant) > 1:
         raise SpecError(f"{given}: {len(meant)} members have this name; give the key of one: {_listed(meant, names)}")
     others = _listed([key for key in living if key != own], names)
-    if not meant and any(key != own and key[:8] not in names for key in living):
-        others += ". For a name that gossip thanks shows, give the key beside it"
     wrong = "this is your own node" if meant else "no member has this name or key"
-    raise SpecError(f"{given}: {wrong}; " + (f"the others are {others}" if others else "nobody else is there"))
+    raise SpecError(f"{given}: {wrong}; " + (f"the others are {others}{hint}" if others else "nobody else is there"))
 
 
 def _listed(keys: list[str], names: dict[str, str]) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 from gossip.errors import GossipError
 from gossip.history import REAL_S, NodeHistory, RunHistory
 from gossip.net.client import Seen, SwarmClient
+from gossip.net.member_names import Claim
 from gossip.observe import read_events
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
@@ -17,13 +18,17 @@ from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import seconds_of
 
+OLDER = "<0.4.0"  # the "version" of a member that does not tell it
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
 def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
-    """What the members say now. names: {first 8 hex digits of a key: name}, as far as this machine knows them."""
+    """What the members say now. names: {first 8 hex digits of a key: name}, as far as this machine knows them.
+
+    A node's "version" and "chosen_name" are None where they are not known: call `client.collect_names` first.
+    """
     latest_s = max((seen.update.status.run_s for seen in client.living()), default=0.0)
-    nodes = [_node(seen, names, latest_s) for seen in client.members.values()]
+    nodes = [_node(seen, names, latest_s) | _claimed(client.names.of(key)) for key, seen in client.members.items()]
     nodes.sort(key=lambda node: (node["state"] in ("dead", "left"), node["name"], node["key"]))
     banned = [{"key": key, "name": names.get(key[:8], key[:8])} for key in client.banned]
     wanted = {
@@ -63,7 +68,8 @@ def _past_node(node: NodeHistory, heard_s: float) -> Report:
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0,
     }  # fmt: skip
-    return unknown | {name: node.figures[name] for name in unknown if name in node.figures and name != "key"}
+    known = {name: node.figures[name] for name in unknown if name in node.figures and name != "key"}
+    return unknown | known | _claimed(None)
 
 
 def _latest(result: Report | None, history: RunHistory) -> Report | None:
@@ -135,6 +141,12 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
     }
 
 
+def _claimed(claim: Claim | None) -> Report:
+    if claim is None:
+        return {"version": None, "chosen_name": None}
+    return {"version": claim.version or OLDER, "chosen_name": claim.name or None}
+
+
 def is_over(report: Report) -> bool:
     """Is no member alive any more?"""
     return report["when"] == "past" or not report["swarm"]["members"]
@@ -145,6 +157,7 @@ def look(client: SwarmClient | None, run: RunFolder | None, names: dict[str, str
     if client is not None and client.is_linked:
         try:
             client.look()
+            client.collect_names()
             return report_now(client, names)
         except GossipError:
             if run is None:

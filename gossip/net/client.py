@@ -15,10 +15,22 @@ from gossip.errors import NetworkError, PeerError
 from gossip.identity.owner import SwarmName, verifier
 from gossip.net import wire
 from gossip.net.ledger import Ledger
+from gossip.net.member_names import MemberNames
 from gossip.net.security import FixedKeys, KeyPair, Permit
 from gossip.net.tickets import swarm_id
 from gossip.net.transport import LINKS_DIALED_MAX, ZmqTransport
-from gossip.protocol.interface.messages import Command, Members, MembersRequest, Message, State, SwarmKey, Update
+from gossip.protocol.interface.messages import (
+    Command,
+    Feature,
+    Greetings,
+    GreetingsRequest,
+    Members,
+    MembersRequest,
+    Message,
+    State,
+    SwarmKey,
+    Update,
+)
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     FramesReceived,
@@ -33,6 +45,8 @@ WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome
 ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
 DIALS_AT_ONCE = 4  # dials to members that have not confirmed a command; each tells of its neighbours too
+NAMES_WITHIN_S = 1.5  # for members' versions and names: one behind a firewall must not delay `gossip status` for long
+VISITS_AT_ONCE, VISITS_MAX = 8, 64  # members dialed for these; each lists about eight peers
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # per reason, in an error message
 
@@ -66,6 +80,11 @@ class SwarmClient:
         """
         self.members: dict[bytes, Seen] = {}
         self.registers: dict[str, Command] = {}  # the owner's latest command for each, its signature verified
+        self.names = MemberNames()  # complete only after `collect_names`
+        self._list_names: set[bytes] = set()  # peers that answer a GreetingsRequest
+        self._has_listed: dict[bytes, bool] = {}  # peers that were sent one: has the answer come?
+        self._visits: dict[bytes, list[str]] = {}  # members being dialed for names, with their untried addresses
+        self._visited: set[bytes] = set()  # members that were, successfully or not
         self._listed_at = 0.0  # when the last member list came
         self._linked: dict[bytes, None] = {}
         self._dialed_at: dict[bytes, float] = {}  # when each member was dialed
@@ -111,6 +130,34 @@ class SwarmClient:
         self._ask()
         if not self._wait(lambda: self._listed_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
+
+    def collect_names(self, within_s: float = NAMES_WITHIN_S, also: Iterable[bytes] = ()) -> None:
+        """Fill `names`: ask the linked members, and dial others while a living member is missing from their lists.
+
+        Call `look` first. also: members to dial in any case. New links are closed afterwards.
+        """
+        self._has_listed, visited_before = {}, set(self._visited)
+        for key in also:
+            self._visit(key)
+
+        def is_complete() -> bool:
+            for peer in self._list_names.intersection(self._linked).difference(self._has_listed):
+                self._has_listed[peer] = False
+                self._send((peer,), GreetingsRequest())
+            if any(not has_listed and peer in self._linked for peer, has_listed in self._has_listed.items()):
+                return False
+            living = [seen.update.key for seen in self.living()]
+            missing = [key for key in living if self.names.of(key) is None]
+            for key in (*missing, *living) if missing else ():  # a member behind NAT is known to its peers only
+                if len(self._visits) < VISITS_AT_ONCE and len(self._visited) < len(visited_before) + VISITS_MAX:
+                    self._visit(key)
+            return not self._visits
+
+        self._wait(is_complete, within_s)
+        self._visits.clear()
+        for key in self._visited - visited_before - self._dialed_at.keys():
+            self._linked.pop(key, None)
+            self._transport.hang_up(key)
 
     def listen(self, seconds: float) -> None:
         """Process messages for so long, or until the last link is gone."""
@@ -173,6 +220,27 @@ class SwarmClient:
         if not self._linked:
             raise NetworkError(_failure(doors, refused))
 
+    def _visit(self, key: bytes) -> None:
+        """Dial a member for its greeting and its list, unless that was done before or it has no address."""
+        seen = self.members.get(key)
+        if (
+            seen is not None
+            and seen.is_alive
+            and seen.update.address
+            and key not in self._visited
+            and key not in self._linked
+        ):
+            self._visited.add(key)
+            self._visits[key] = seen.update.address.split(",")
+            self._dial_next_address(key)
+
+    def _dial_next_address(self, key: bytes) -> None:
+        if untried := self._visits[key]:
+            connect_s = NAMES_WITHIN_S / 2 if len(untried) > 1 else DIAL_PATIENCE_S
+            self._transport.dial(key, untried.pop(0), connect_s)
+        else:
+            del self._visits[key]
+
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
         welcome = self._transport.welcome_from(peer)
@@ -203,12 +271,19 @@ class SwarmClient:
 
     def _on_event(self, event: WireEvent) -> None:
         match event:
-            case LinkUp(peer=peer):
+            case LinkUp(peer=peer, greeting=greeting):
                 self._linked[peer] = None
+                self._visits.pop(peer, None)
+                self.names.on_greeting(peer, greeting)
+                if greeting.supports(Feature.LISTS_GREETINGS):
+                    self._list_names.add(peer)
                 self._send((peer,), MembersRequest())
                 self._say_to((peer,))
             case LinkDown(peer=peer):
                 self._linked.pop(peer, None)
+                self._list_names.discard(peer)
+            case LinkRefused(peer=peer) if peer in self._visits:
+                self._dial_next_address(peer)
             case FramesReceived(peer=peer, frames=(frame,)):
                 try:
                     self._on_message(peer, wire.decode_message(frame))
@@ -218,6 +293,9 @@ class SwarmClient:
     def _on_message(self, peer: bytes, message: Message) -> None:
         if isinstance(message, Command):
             self._on_command(message)
+        if isinstance(message, Greetings):
+            self.names.on_list(peer, message)
+            self._has_listed[peer] = True
         if isinstance(message, Members):
             self._listed_at = time.monotonic()
         for update in getattr(message, "updates", ()):

@@ -23,7 +23,7 @@ SEEDS_MAX = 8
 TEXT_CHARS_MAX = 4_096
 
 _VERSION = 1
-# Made with a key that came with a ban. Version 0.1.0 takes the swarm's id from the key, and would obey no owner then.
+# Made with a key that came with a ban. Versions before 0.3.0 take the swarm's id from the key, and would obey no owner.
 _VERSION_AFTER_BAN = 2
 _HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key, expiry, number of seeds
 _CHECKSUM_BYTES = 4

@@ -101,7 +101,7 @@ def share(value: float | None) -> str:
 
 
 Cell = str | Text
-WORDS = ("host", "node", "state", "end")  # left-aligned columns; the others hold numbers
+WORDS = ("host", "node", "name", "state", "end")  # left-aligned columns; the others hold numbers
 
 
 def table_that_fits(

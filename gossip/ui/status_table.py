@@ -9,16 +9,17 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
 from gossip.history import ENDS, accuracy_of
-from gossip.live.status import Report
+from gossip.live.status import OLDER, Report
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
 
 COLUMNS = (
-    "node", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "MB\nsent", "MB re-\nceived", "life",
-    "heard", "address",
+    "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "MB\nsent", "MB re-\nceived",
+    "life", "heard", "version", "address",
 )  # fmt: skip
 FIRST_TO_GO = (
-    "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "address", "samples\n/s", "step",
+    "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "address", "samples\n/s", "step", "version",
+    "name",
 )  # fmt: skip
 
 
@@ -37,7 +38,9 @@ class StatusTable:
         banned = [node["key"] for node in self._report["swarm"].get("banned", ())]
         rows = [_cells(node, self._report["when"], node["key"] in banned) for node in self._report["nodes"]]
         yield Text(printable(title), style="bold", overflow="ignore")
-        yield table_that_fits("", COLUMNS, rows, FIRST_TO_GO, console, options.max_width)
+        filled = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
+        columns, rows = [COLUMNS[n] for n in filled], [[row[n] for n in filled] for row in rows]
+        yield table_that_fits("", columns, rows, FIRST_TO_GO, console, options.max_width)
         yield from (Text("  " + printable(line)) for line in more)
         if self._note and "is over" not in title:
             yield Text("  " + printable(self._note), style="dim")
@@ -60,7 +63,22 @@ def headlines(report: Report) -> list[str]:
         f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} samples/s{ends}",
         *([f"set by the owner: {wants}"] if wants else []),
         *([f"banned by the owner: {banned}"] if banned else []),
+        *_version_notes(report["nodes"]),
     ]
+
+
+def _version_notes(nodes: list[Report]) -> Iterator[str]:
+    versions = {node.get("version") for node in nodes if node["state"] in ("alive", "suspect")}
+    if OLDER in versions:
+        yield f"{OLDER}: these members do not tell their version, and their names may be missing"
+    if None in versions and any(node.get("version") for node in nodes):
+        yield "?: no member that answered knows this one's version and name"
+
+
+def _is_shown(column: str, nodes: list[Report]) -> bool:
+    """Names and versions get a column only if at least one is known."""
+    key = {"name": "chosen_name", "version": "version"}.get(column)
+    return key is None or any(node.get(key) for node in nodes)
 
 
 def _past_lines(report: Report) -> list[str]:
@@ -97,6 +115,7 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
     has_loss = loss is not None and (loss != 0 or when == "past")  # members tell each other 0 where there is none
     return [
         node["name"],
+        node.get("chosen_name") or ("-" if node.get("version") else "?"),
         Text(state, style=COLOURS.get(state, "dim" if when == "past" else "red")),
         f"{node['step']:,}",
         f"{loss:.3f}" if has_loss else "-",
@@ -107,5 +126,6 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         f"{node['bytes_received'] / 1e6:,.1f}",
         str(node["incarnation"]),
         "-" if heard_s is None else "now" if heard_s < 2 and when == "now" else duration(heard_s),
+        node.get("version") or "?",
         node["address"].partition(",")[0] or "-",
     ]

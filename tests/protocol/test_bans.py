@@ -77,7 +77,7 @@ def test_nothing_that_a_banned_member_sends_is_read() -> None:
 
 
 def test_a_banned_member_stays_gone_whatever_others_say() -> None:
-    """Members of version 0.1.0 ignore bans, and go on reporting it alive."""
+    """Members older than version 0.3.0 ignore bans, and go on reporting it alive."""
     me = started()
     meet(me, A, B)
     receive(me, ban(A), 1.0)

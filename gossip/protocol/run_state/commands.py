@@ -28,7 +28,7 @@ UNIX_S_MAX = 10**11
 SAMPLES_MAX = 10**15
 LEARNING_RATE_MAX = 100.0
 # Time until a peer is sent commands again: its status may be as old as a probe and its answer. It doubles, up to the
-# maximum, while the peer takes none of them: version 0.1.0 knows no bans, and logs each one that it ignores.
+# maximum, while the peer takes none of them: versions before 0.3.0 know no bans, and log each one.
 TELL_AGAIN_S = 2.0
 TELL_AGAIN_MAX_S = 600.0
 # Signature checks per peer: so many at once, then so many a second. A check costs about 60 us. A new link brings a few

@@ -18,7 +18,7 @@ ASK_AFTER = 4  # exchanges with a peer: passers-by are not asked
 # A peer is asked again after so many times the exchanges. So what is known of it is at most a fifth older than the run,
 # and in a million exchanges it is asked 60 times.
 ASK_AGAIN = 1.25
-UNANSWERED_MAX = 2  # version 0.1.0 does not know the question, and logs each as an error
+UNANSWERED_MAX = 2  # versions before 0.3.0 do not know the request, and log each as an error
 ANSWER_EVERY_S = 5.0  # to the same peer: an answer can take 50 kB
 ASK_EVERY_S = 2 * ANSWER_EVERY_S  # at most, so that no question is too early
 AWAY_S = 600.0  # a longer break between two exchanges does not count as time that a peer has helped
