@@ -30,7 +30,7 @@ from torch import nn
 import gossip.torch as gossip
 from gossip.loop.external_trainer import ExternalTrainer, UserModel
 from gossip.loop.member import LoopMember
-from gossip.loop.node import Wishes
+from gossip.loop.node import LoopOptions
 from gossip.torch.parameters import user_model
 
 STEPS = 10**9  # no run ends here
@@ -182,8 +182,8 @@ class Silent:
 def be_node(ticket: str, folder: str, size: int, *names: str) -> None:
     """Exchange for a loop in another process, until standard input ends."""
     model = UserModel(names=names, numbers=Silent(size))
-    wishes = Wishes(ticket=ticket, listen=HOME, run_dir=Path(folder))
-    with LoopMember(model, wishes, 0, "bench") as member:
+    options = LoopOptions(ticket=ticket, listen=HOME, run_dir=Path(folder))
+    with LoopMember(model, options, 0, "bench") as member:
         print("ready", flush=True)
         os.set_blocking(0, False)
         while sys.stdin.buffer.read(1) is None:

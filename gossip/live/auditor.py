@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 
 from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
-from gossip.net import wire
+from gossip.live.fetcher import Fetcher, Timeouts
 from gossip.net.client import ANSWER_TIMEOUT_S, Door, Seen, SwarmClient
 from gossip.net.security import Permit
-from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Refusal, Status, WorkRequest
-from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, WireEvent
+from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Status, WorkRequest
+from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
 
 DIAL_S = 5.0  # for a link to a member
 # For the first piece, and for each further one. A member computes one gradient for it, after the step in hand. To make
@@ -23,7 +23,6 @@ STEPS_WAITED = 3  # the first piece may take so many of the member's steps, wher
 FREE_S = 60.0  # until a member has time for another audit
 SLOWEST_BYTES_PER_S = 20_000  # of a member that is waited for
 AGAIN_S = 0.5  # after a refusal
-WINDOW = 8  # pieces requested at once
 LENGTH_BYTES = 4  # of the whole, before each piece
 
 REASONS = {
@@ -53,13 +52,12 @@ class Shown:
 
 
 class Auditor(SwarmClient):
-    """A client that members show their work. Use it as a context manager, as any client."""
+    """A client to which members show their work. Use it as a context manager, as any client."""
 
     def __init__(self, permit: Permit, doors: Iterable[Door]) -> None:
-        self._asked = b""  # the member that shows its work now
-        self._pieces: dict[int, bytes | str] = {}  # what it has answered, by offset: a piece, or the code of a refusal
         self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
         super().__init__(permit, doors)
+        self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
     def work_of(self, seen: Seen, dim: int) -> Shown:
         """Let a member show its work. dim: how many parameters its model has."""
@@ -73,15 +71,14 @@ class Auditor(SwarmClient):
         number = secrets.randbits(32)
         if why := self._reach(seen):
             return Shown(number, why=why)
-        status = self._own_words(seen.update.key)
+        status = self._status_of(seen.update.key)
         step_s = status.samples / max(1, status.step) / status.samples_per_s if status.samples_per_s else 0.0
         began = time.monotonic()
-        self._asked = seen.update.key
-        first = self._first(number, min(max(FIRST_S, STEPS_WAITED * step_s), FREE_S))
+        first = self._first(seen.update.key, number, min(max(FIRST_S, STEPS_WAITED * step_s), FREE_S))
         if isinstance(first, str):
             return Shown(number, why=REASONS.get(first, first))
         seconds = time.monotonic() - began
-        body = self._rest(number, first)
+        body = self._rest(seen.update.key, number, first)
         if isinstance(body, str):
             return Shown(number, why=body)
         try:
@@ -100,7 +97,7 @@ class Auditor(SwarmClient):
             self._wait(lambda: key in self._linked or key in self._unreachable, DIAL_S)
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
-    def _own_words(self, key: bytes) -> Status:
+    def _status_of(self, key: bytes) -> Status:
         """What a linked member says of itself: others could make it claim anything. Nothing if it does not tell."""
 
         asked_at = time.monotonic()
@@ -113,63 +110,35 @@ class Auditor(SwarmClient):
         self._wait(lambda: has_told() or key not in self._linked, ANSWER_TIMEOUT_S)
         return self.members[key].update.status if has_told() else Status()
 
-    def _first(self, number: int, patience_s: float) -> bytes | str:
-        """The first piece, or why there is none: a code, or words."""
+    def _first(self, key: bytes, number: int, patience_s: float) -> bytes | str:
+        """The first piece, or why there is none: the code of a refusal, or a sentence."""
         deadline = time.monotonic() + FREE_S
         while True:
-            (answer,) = self._ask_for(number, [0], patience_s)
-            if not answer and self._asked not in self._linked:
+            (reply,) = self._fetcher.ask(key, {0: WorkRequest(number, 0)}, patience_s)
+            if reply is None and key not in self._linked:
                 return "the link to it was lost; try again"
-            if answer != "BUSY" or time.monotonic() > deadline:
-                return answer or f"it does not answer within {patience_s:g} s; older versions cannot be audited"
-            self.listen(AGAIN_S)
+            if reply is None:
+                return f"it does not answer within {patience_s:g} s; older versions cannot be audited"
+            if reply.refusal != "BUSY" or time.monotonic() > deadline:
+                return reply.refusal or reply.body
+            self._fetcher.wait(key, AGAIN_S)
 
-    def _rest(self, number: int, first: bytes) -> bytes | str:
-        """The whole, or why it has not come."""
-        size, body = int.from_bytes(first[:LENGTH_BYTES], "little"), bytearray(first[LENGTH_BYTES:])
-        if not len(body) <= size <= WORK_BYTES_MAX or not body:
+    def _rest(self, key: bytes, number: int, first: bytes) -> bytes | str:
+        """The whole work, or why it has not come."""
+        size, piece = int.from_bytes(first[:LENGTH_BYTES], "little"), first[LENGTH_BYTES:]
+        if not 0 < len(piece) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
             return "what it shows has no valid size"
-        deadline = time.monotonic() + FREE_S + size / SLOWEST_BYTES_PER_S
-        while len(body) < size:
-            for piece in self._ask_for(number, range(len(body), size, PIECE_BYTES)[:WINDOW], PIECE_S):
-                if not isinstance(piece, bytes) or len(piece) - LENGTH_BYTES != min(PIECE_BYTES, size - len(body)):
-                    self.listen(AGAIN_S)
-                    break
-                body += piece[LENGTH_BYTES:]
-            if time.monotonic() > deadline or self._asked not in self._linked:
-                return f"it stopped after {len(body):,} of {size:,} bytes"
-        return bytes(body)
-
-    def _ask_for(self, number: int, offsets: list[int] | range, patience_s: float) -> list[bytes | str]:
-        """The answers for these offsets; "" where none came in time."""
-        self._pieces = {}
-        for offset in offsets:
-            self._send((self._asked,), WorkRequest(number, offset))
-        self._wait(lambda: len(self._pieces) >= len(offsets) or self._asked not in self._linked, patience_s)
-        return [self._pieces.get(offset, "") for offset in offsets]
+        body = self._fetcher.download(
+            key,
+            size,
+            lambda offset: (offset, WorkRequest(number, offset)),
+            Timeouts(window_s=PIECE_S, retry_s=AGAIN_S, total_s=FREE_S + size / SLOWEST_BYTES_PER_S),
+            beginning=piece,
+            prefix_bytes=LENGTH_BYTES,
+        )
+        return body if len(body) == size else f"it stopped after {len(body):,} of {size:,} bytes"
 
     def _on_event(self, event: WireEvent) -> None:
-        match event:
-            case LinkRefused(peer=peer):
-                self._unreachable[peer] = f": {event.code}, {event.reason}"
-            case FramesReceived(peer=peer, frames=(head, body)) if peer == self._asked:
-                self._on_piece(head, body)
-            case FramesReceived(peer=peer, frames=(frame,)) if peer == self._asked:
-                self._on_refusal(frame)
+        if isinstance(event, LinkRefused):
+            self._unreachable[event.peer] = f": {event.code}, {event.reason}"
         super()._on_event(event)
-
-    def _on_piece(self, head: bytes, body: bytes) -> None:
-        try:
-            header = wire.decode_header(head, self.experiment.hash)
-        except PeerError:
-            return  # as in SwarmClient: an unreadable answer counts as none
-        if header.kind == PayloadKind.WORK and len(body) <= PIECE_BYTES + LENGTH_BYTES:
-            self._pieces[header.number] = body
-
-    def _on_refusal(self, frame: bytes) -> None:
-        try:
-            message = wire.decode_message(frame)
-        except PeerError:
-            return
-        if isinstance(message, Refusal) and message.kind == PayloadKind.WORK:
-            self._pieces[message.number] = message.code

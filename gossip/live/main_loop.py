@@ -18,10 +18,8 @@ from gossip.engine import Engine
 from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
 from gossip.live.chunk_workers import ChunkWorkers
-from gossip.live.node_folder import Addresses
-from gossip.live.node_start import Entry
+from gossip.live.node_start import Entry, LiveNode
 from gossip.live.workers import LiveWorkers
-from gossip.net.ledger import Ledger
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
 from gossip.protocol.interface import events as ev
@@ -35,14 +33,11 @@ from gossip.training.interface import AnyTrainer
 
 
 class MainLoop:
-    """Of a node that has founded or joined its swarm. Its threads begin when it is made."""
+    """The main loop of a node that has founded or joined its swarm. Its threads start when it is made."""
 
     def __init__(
         self,
-        entry: Entry,
-        transport: ZmqTransport,
-        ledger: Ledger,
-        addresses: Addresses,
+        live: LiveNode,
         trainer: AnyTrainer,
         observe: Observer,
         *,
@@ -54,6 +49,7 @@ class MainLoop:
 
         own: fields of NodeSettings that only the caller knows.
         """
+        entry, transport, ledger, addresses = live.entry, live.transport, live.ledger, live.addresses
         self._transport, self._ledger, self._addresses, self._trainer = transport, ledger, addresses, trainer
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
@@ -108,8 +104,8 @@ class MainLoop:
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for files in (self._addresses, self._thanks):
-                if job := files.look(self.engine.node, time.monotonic()):
+            for job_if_due in (self._addresses.job_if_due, self._thanks.look):
+                if job := job_if_due(self.engine.node, time.monotonic()):
                     self.workers.on_saver(job)
             each_round()
         self.workers.on_saver(self._thanks.job(self.engine.node))

@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any
@@ -16,35 +16,25 @@ from numpy.typing import NDArray
 
 from gossip.data.download import DOWNLOADED
 from gossip.errors import GossipError, SpecError
-from gossip.identity.person import chosen_name
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop, ticket_of
 from gossip.live.node_data import ChunkedData, GivenData, OwnData, WholeData, open_data
-from gossip.live.node_folder import Addresses, NewKeys, find_home
+from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
-    Entry,
+    LiveNode,
     NodeOptions,
     as_before,
-    enter,
-    enter_again,
     invitation,
-    listen,
     machine_of,
-    move_in,
     shard_for,
     to_remember,
 )
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.model import Model
-from gossip.net import wire
-from gossip.net.ledger import Ledger
-from gossip.net.shared_secret import PATIENCE_S
 from gossip.net.tickets import swarm_id
-from gossip.net.transport import ZmqTransport
-from gossip.observe import Console, EventFile, EventLog
+from gossip.observe import Console
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
-from gossip.runs import RunFolder
 from gossip.runs.node_result import over_everybodys
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
@@ -77,121 +67,98 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
 
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
-    """The node's result; or its run folder, where the owner has taken the swarm back and it has to start again."""
-    ledger = Ledger()
+    """The node's result; or its run folder, where the owner has rolled the swarm back and it has to start again."""
     secret, ticket = invitation(options, begins=experiment is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
         home = find_home(options, experiment, ticket, secret)
         stack.callback(home.leave)
         past = home.past
-        if past is not None:
-            console.say(past.story())
-            experiment, options = past.experiment, as_before(options, past)
         new: NewKeys | None = None
         if past is not None:
-            keys = past.keys
+            console.say(past.story())
+            experiment, options, keys = past.experiment, as_before(options, past), past.keys
         elif secret is not None and ticket is None:
             keys = secret.first_node
         else:
-            swarm_key = options.swarm_key or token_bytes(32)
-            options = replace(options, swarm_key=swarm_key)
-            new = NewKeys(options, ticket.swarm_id if ticket else swarm_id(swarm_key))
+            options = replace(options, swarm_key=options.swarm_key or token_bytes(32))
+            new = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
             stack.callback(new.release)
             keys = new.pair
         machine = machine_of(options, experiment, joins=past is None and ticket is not None)
-        transport = ZmqTransport(
-            keys,
-            ledger,
-            advertise=machine.announced,
-            kind_of=wire.kind_of_frames,
-            detour=options.detour,
-            name=chosen_name(options.name),
-        )
-        try:
-            if options.follow:
-                transport.watch(sys.stdin.fileno(), lambda: on_standard_input(stop))
-            if past is not None:
-                addresses = Addresses(past.run, past.swarm_now(ticket))
-            if home.running is not None and ticket is None:
-                if secret is not None:
-                    raise SpecError(f"{home.running}: this secret's first node runs there; add others with --join")
-                console.say(
-                    f"{home.running} trains this experiment already; this node begins a swarm of its own. To add it to "
-                    f"that one instead: gossip node --join TICKET, which gossip ticket {home.running} prints"
-                )
-            listen(transport, machine.endpoint, was_here=past is not None)
-            within_s = PATIENCE_S if secret else options.join_within_s
-            if past is not None:
-                entry = enter_again(transport, past, ticket, within_s)
-            else:
-                if secret is not None and ticket is not None:
-                    console.say(f"waits for the first node at {options.ticket}")
-                entry = enter(transport, experiment, ticket, secret, options.swarm_key, within_s)
-            from_file = entry.experiment
-            entry = entry.on(machine)
-            data = open_data(entry.experiment, transport, entry.seeds, options.own, options.share)
-            if isinstance(data, OwnData | GivenData):
-                for line in data.story(begins=past is None and ticket is None):
-                    console.say(line)
-            if isinstance(data, OwnData):
-                machine = machine.settled(data_dir=str(data.prepared.folder))
-                options = replace(options, data_dir=machine.data_dir)
-            shard_for(entry.experiment, options, transport.key)  # a shard that does not exist leaves no run folder
-            if past is None:
-                run = RunFolder.create(from_file, options.run_dir)
-                home.move_in(run)
-                addresses = move_in(run, entry, keys, options)
-                if new is not None:
-                    new.keep_for(run)
-                if not options.follow:  # a launcher keeps its nodes' folders in its own
-                    console.say(f"begins in {run.path}")
-            else:
-                run = past.run
-            stack.enter_context(PidFile(run.path))
-            options.on_home(run.path)
-            options = replace(options, name=options.name or "node")
-            run.note(node=to_remember(options, machine, transport.endpoint), data_dir=machine.data_folder)
-            events = run.open_events()
-            stack.callback(_close, events)
-            observe = EventLog(events, options.name, time.time, console)
-            cores = stack.enter_context(Cores(machine.threads))
-            node = _TrainingNode(entry, options, data, transport, ledger, run, addresses, observe, console, stop, cores)
-            node.run()
+        if home.running is not None and ticket is None:
+            _warn_of_second_swarm(home.running, console, has_secret=secret is not None)
+
+        live = stack.enter_context(LiveNode(keys, options, machine, past))
+        if options.follow:
+            live.transport.watch(sys.stdin.fileno(), lambda: on_standard_input(stop))
+        if past is None and secret is not None and ticket is not None:
+            console.say(f"waits for the first node at {options.ticket}")
+        live.enter(experiment, ticket, secret)
+        data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
+        if isinstance(data, OwnData | GivenData):
+            for line in data.story(begins=past is None and ticket is None):
+                console.say(line)
+        if isinstance(data, OwnData):
+            machine = machine.settled(data_dir=str(data.prepared.folder))
+            options = replace(options, data_dir=machine.data_dir)
+        shard = shard_for(live.entry.experiment, options, keys.public)  # one that does not exist leaves no run folder
+
+        live.open_folder(on_created=home.move_in)
+        run = live.folder
+        if new is not None:
+            new.keep_for(run)
+        if past is None and not options.follow:  # a launcher keeps its nodes' folders in its own
+            console.say(f"begins in {run.path}")
+        stack.enter_context(PidFile(run.path))
+        options.on_home(run.path)
+        options = replace(options, name=options.name or "node")
+        run.note(node=to_remember(options, machine, live.transport.endpoint), data_dir=machine.data_folder)
+        cores = stack.enter_context(Cores(machine.threads))
+        live.open_log(options.name, console, shard=shard, pid=os.getpid())
+
+        node = _TrainingNode(live, options, data, console, stop, cores)
+        with contextlib.closing(live.transport):  # sends the last messages before the slow work on the result
+            node.run(shard)
             if node.loop.engine.finished == ROLLED_BACK:
                 core = node.loop.engine.node
-                addresses.look_last(core)  # it holds the command, by which checkpoints are chosen
+                live.addresses.write_now(core)  # it holds the command, by which checkpoints are chosen
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
-        finally:
-            transport.close()  # lets the last messages out first
         result = node.result()
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
 
 
-@dataclass
+def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) -> None:
+    """Another process trains the same experiment in the folder `running`. A secret has only one swarm: SpecError."""
+    if has_secret:
+        raise SpecError(f"{running}: this secret's first node runs there; add others with --join")
+    console.say(
+        f"{running} trains this experiment already; this node begins a swarm of its own. To add it to that one "
+        f"instead: gossip node --join TICKET, which gossip ticket {running} prints"
+    )
+
+
 class _TrainingNode:
     """A node that has joined or founded its swarm, and trains the swarm's experiment with our own trainer."""
 
-    entry: Entry
-    options: NodeOptions
-    data: WholeData | ChunkedData
-    transport: ZmqTransport
-    ledger: Ledger
-    folder: RunFolder
-    addresses: Addresses
-    observe: EventLog
-    console: Console
-    stop: StopButton
-    cores: Cores
+    def __init__(
+        self,
+        live: LiveNode,
+        options: NodeOptions,
+        data: WholeData | ChunkedData,
+        console: Console,
+        stop: StopButton,
+        cores: Cores,
+    ) -> None:
+        self.live, self.options, self.data, self.console = live, options, data, console
+        self.entry, self.transport, self.ledger, self.folder = live.entry, live.transport, live.ledger, live.folder
+        self.observe, self.stop, self.cores = live.observe, stop, cores
 
-    def run(self) -> None:
-        """Prepare, train, and return once the node has left the swarm."""
-        key, shard = self.transport.key.hex()[:8], shard_for(self.entry.experiment, self.options, self.transport.key)
-        started = {"key": key, "address": self.transport.address, "shard": shard, "pid": os.getpid()}
-        self.observe("started", started | {"incarnation": self.entry.incarnation})
+    def run(self, shard: int) -> None:
+        """Prepare, train on this shard, and return once the node has left the swarm."""
         self.model, self.trainer = self._prepare(shard)
         self.checkpointing = Checkpointing(
             self.folder,
@@ -199,16 +166,13 @@ class _TrainingNode:
             self.trainer,
             self.model,
             shard,
-            node=f"{self.options.name}-{key}",
+            node=f"{self.options.name}-{self.transport.key.hex()[:8]}",
             observe=self.observe,
             wake=self.transport.wake,
         )
         resumed = self.checkpointing.restore(self.ledger, self.entry.keys.commands) if self.entry.was_here else None
         self.loop = MainLoop(
-            self.entry,
-            self.transport,
-            self.ledger,
-            self.addresses,
+            self.live,
             self.trainer,
             self._observe_health,
             save=self.checkpointing.save,
@@ -224,7 +188,7 @@ class _TrainingNode:
         # Only now: a node that joins with this ticket must get an answer.
         self.console.on_ticket(ticket_of(self.entry, self.transport))
         try:
-            self.loop.run(self._look_around)
+            self.loop.run(self._each_round)
         finally:
             patience_s = STEP_PATIENCE_S if self.stop.reason is not None else None
             self.has_stopped_stepping = self.loop.workers.close(patience_s)
@@ -248,19 +212,19 @@ class _TrainingNode:
         return model, trainer
 
     def _observe_health(self, name: str, fields: dict[str, Any]) -> None:
-        """An event of the core: what it says of this node's training is looked at too."""
+        """Log an event of the core, and let the trainer's health checks see it."""
         self.trainer.health.on_event(name, fields)
-        if name == "status":  # for gossip volunteer, which makes way on a full line
+        if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.monotonic())
-            fields = fields | self._on_line() | {"queue_s": round(queue_s, 3)}
+            fields = fields | self._traffic() | {"queue_s": round(queue_s, 3)}
         self.observe(name, fields)
 
-    def _on_line(self) -> dict[str, int]:
-        """What has passed since this process began, downloads included. The core's own counts go on over restarts."""
+    def _traffic(self) -> dict[str, int]:
+        """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
         received = self.ledger.on_line("received") + DOWNLOADED.total()
         return {"line_sent": self.ledger.on_line("sent"), "line_received": received}
 
-    def _look_around(self) -> None:
+    def _each_round(self) -> None:
         """What the main loop does in each round for our own trainer."""
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
@@ -297,7 +261,7 @@ class _TrainingNode:
         if result["outcome"] == "finished":
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
-        self.observe("finished", result | self._on_line())
+        self.observe("finished", result | self._traffic())
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.folder.path)}
 
@@ -320,17 +284,12 @@ class _TrainingNode:
         return "the disk is still busy with the one before" if self.loop.workers.is_still_saving else ""
 
     def _outcome(self) -> str:
-        """finished: at the end of the swarm's run. left: earlier, in order. failed: its training diverged."""
+        """finished: at the end of the swarm's run. left: earlier, in order. failed: its model diverged."""
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
         is_over = engine.node.life.settling.has_begun and engine.finished != self.stop.reason
         return "finished" if is_over else "left"
-
-
-def _close(events: EventFile) -> None:
-    with contextlib.suppress(OSError):  # a full disk was reported when it happened
-        events.close()
 
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> tuple[float, int]:

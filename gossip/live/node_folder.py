@@ -53,7 +53,7 @@ class NodeOptions:
     waits_for_others: bool = False  # trains only once a line comes through standard input
     on_home: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
     swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes for a new swarm, known to others beforehand; b"": new
-    join_within_s: float = JOIN_TIMEOUT_S  # how long to knock at members that do not answer yet
+    join_within_s: float = JOIN_TIMEOUT_S  # how long to keep dialing members that do not answer yet
     detour: Detour | None = None  # to members that this machine cannot reach by itself
     own: Own | None = None  # data that this member brings, and keeps
     brought: str = ""  # where those came from, to know the run again
@@ -202,7 +202,7 @@ class Addresses:
         self._run = run
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0
-        self._members = 0  # how many there were at the last look
+        self._members = 0  # how many there were at the last update
         try:
             write_swarm_file(run.path, content)
         except OSError as error:
@@ -214,7 +214,7 @@ class Addresses:
     def folder(self) -> Path:
         return self._run.path
 
-    def look(self, node: Node, now: float) -> Callable[[], None] | None:
+    def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """A job that writes swarm.json, where that is due and its content has changed. Any thread may run it."""
         members = len(node.membership.members)
         has_new_key = node.keys.key.hex() != self._content.swarm_key
@@ -227,7 +227,7 @@ class Addresses:
         self._content = content
         return lambda: self._write(content)
 
-    def look_last(self, node: Node) -> None:
+    def write_now(self, node: Node) -> None:
         """Write swarm.json now, since the node has left: it may come back."""
         self._content = self._content_of(node)
         self._write(self._content)
@@ -309,7 +309,7 @@ def _runs_newest_first(under: Path) -> Iterator[Path]:
 def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
     """Raises RunIsFinishedError where a node of this secret's swarm has finished its run under `under`.
 
-    A container is often started again when its node is done. It must not begin the same training once more.
+    A container is often started again when its node is done. It must not begin the same run again.
     """
     for folder in _runs_newest_first(under):
         with contextlib.suppress(SpecError):  # a damaged run

@@ -1,13 +1,15 @@
-"""Takes a node into its swarm: as the first member, with a ticket, or after a restart as the member it was.
+"""Starts a node, whoever trains its model: as the first member, with a ticket, or after a restart as the member it was.
 
-Knows options, tickets and keys; node_folder.py reads what an earlier start left in the run folder.
+`LiveNode` is the start-up that `gossip node` and a user's own loop share. `open_transport` decides how a node reaches
+its peers. Knows options, tickets and keys; node_folder.py reads what an earlier start left in the run folder.
 """
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -17,12 +19,16 @@ from gossip import spec
 from gossip.data.partition import shard_of_key
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, SwarmName
+from gossip.identity.person import chosen_name
 from gossip.live.node_folder import Addresses, NodeOptions, Past, first_swarm_file, keep_keys
+from gossip.net import wire
 from gossip.net.join import JOIN_TIMEOUT_S, join_swarm
+from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, Welcome
-from gossip.net.shared_secret import SharedSecret, read_shared_secret
+from gossip.net.shared_secret import PATIENCE_S, SharedSecret, read_shared_secret
 from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
 from gossip.net.transport import ZmqTransport
+from gossip.observe import Console, EventFile, EventLog
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Door
@@ -61,6 +67,91 @@ class Entry:
         return replace(self, experiment=msgspec.structs.replace(self.experiment, node=machine))
 
 
+def open_transport(keys: KeyPair, options: NodeOptions, ledger: Ledger, advertise: str = "") -> ZmqTransport:
+    """Every transport of a node is made here, so a new way of reaching peers is added here and in NodeOptions.
+
+    advertise: as for ZmqTransport. Raises NetworkError.
+    """
+    name = chosen_name(options.name)
+    return ZmqTransport(
+        keys, ledger, advertise=advertise, kind_of=wire.kind_of_frames, detour=options.detour, name=name
+    )
+
+
+class LiveNode:
+    """A node's transport, its place in a swarm, its run folder and its event log. Use it as a context manager.
+
+    Call `enter`, `open_folder` and `open_log` in this order, then pass the node to a MainLoop. They are separate so
+    that the caller can check its model or its data in between: a node that cannot train leaves no folder behind.
+    """
+
+    entry: Entry  # after `enter`
+    folder: RunFolder  # after `open_folder`
+    addresses: Addresses  # likewise
+    observe: EventLog  # after `open_log`
+
+    def __init__(self, keys: KeyPair, options: NodeOptions, machine: NodeSpec, past: Past | None) -> None:
+        """Listen for peers. machine: this machine's settings. past: the node's earlier start. Raises NetworkError."""
+        self._keys, self._options, self._machine, self._past = keys, options, machine, past
+        self._events: EventFile | None = None
+        self.ledger = Ledger()
+        self.transport = open_transport(keys, options, self.ledger, machine.announced)
+        try:
+            listen(self.transport, machine.endpoint, was_here=past is not None)
+        except BaseException:
+            self.transport.close()
+            raise
+
+    def __enter__(self) -> LiveNode:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.transport.close()
+        if self._events is not None:
+            with contextlib.suppress(OSError):  # a full disk was reported when it happened
+                self._events.close()
+
+    def enter(
+        self,
+        experiment: Experiment | None,
+        ticket: Ticket | None,
+        secret: SharedSecret | None = None,
+        *,
+        has_state: bool = False,
+    ) -> None:
+        """Found a swarm, join the ticket's, or be a member again. Raises NetworkError, SpecError.
+
+        experiment: None to take the swarm's. has_state: a node that comes back has its model without a checkpoint.
+        """
+        past, within_s = self._past, PATIENCE_S if secret else self._options.join_within_s
+        if past is None:
+            entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, within_s)
+        else:
+            self.addresses = Addresses(past.run, past.swarm_now(ticket))  # on the disk before any peer hears from us
+            entry = enter_again(self.transport, past, ticket, within_s, has_state)
+        self._as_given = entry.experiment  # for the run's spec.toml, which must not record this start's options
+        self.entry = entry.on(self._machine)
+
+    def open_folder(self, on_created: Callable[[RunFolder], object] = lambda run: None) -> None:
+        """Use the folder of the earlier start, or create one with all that a restart needs. Raises GossipError.
+
+        on_created: called with a new folder before another process can find it and try to resume its run.
+        """
+        if self._past is not None:
+            self.folder = self._past.run
+            return
+        self.folder = RunFolder.create(self._as_given, self._options.run_dir)
+        on_created(self.folder)
+        self.addresses = move_in(self.folder, self.entry, self._keys, self._options)
+
+    def open_log(self, name: str, console: Console, **facts: Any) -> None:
+        """Open events.jsonl and write the event `started`, with these facts beside the node's key and address."""
+        self._events = self.folder.open_events()
+        self.observe = EventLog(self._events, name, time.time, console)
+        node = {"key": self.transport.key.hex()[:8], "address": self.transport.address}
+        self.observe("started", node | facts | {"incarnation": self.entry.incarnation})
+
+
 def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
     """The secret and the ticket that the options name. begins: they may begin a swarm. Raises NetworkError."""
     if options.secret_file is None:
@@ -79,7 +170,7 @@ def enter(
 ) -> Entry:
     """Join the ticket's swarm, or found a new one: with `secret` the one that follows from it, else with this key.
 
-    within_s: how long to knock at the ticket's members. Raises NetworkError, SpecError.
+    within_s: how long to dial the ticket's members. Raises NetworkError, SpecError.
     """
     if ticket is not None:
         welcome = join_swarm(transport, ticket, within_s, spec=experiment.canonical() if experiment else b"")

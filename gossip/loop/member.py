@@ -13,7 +13,7 @@ from typing import Any
 
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.external_trainer import ExternalTrainer, UserModel
-from gossip.loop.node import BackgroundNode, Wishes
+from gossip.loop.node import BackgroundNode, LoopOptions
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
 from gossip.mixing import mixer
@@ -35,13 +35,13 @@ class LoopMember:
     """
 
     def __init__(
-        self, model: UserModel, wishes: Wishes, steps: int, name: str, before: SavedMember | None = None
+        self, model: UserModel, options: LoopOptions, steps: int, name: str, before: SavedMember | None = None
     ) -> None:
         """steps, name: of a new swarm. before: as which this very model has left a swarm. Raises GossipError.
 
         Where the run's folder is that of an unfinished run, the member of that run comes back.
         """
-        if not wishes.ticket and wishes.past is None and not (isinstance(steps, int) and steps > 0):
+        if not options.ticket and options.past is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
             )
@@ -49,17 +49,19 @@ class LoopMember:
             "name": name,
             "model": {"torch": list(model.names)},
             "train": {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient},
-            "node": {"listen": wishes.listen, "advertise": wishes.advertise, "upload": wishes.upload},
+            "node": {"listen": options.listen, "advertise": options.advertise, "upload": options.upload},
         }
         mixer.warm_up()
         experiment, lock = from_table(told), None
-        if wishes.past is None and (found := member_before(wishes, experiment)) is not None:
+        if options.past is None and (found := member_before(options, experiment)) is not None:
             past, lock = found
             if before is not None and before.node_key == past.node_key:
                 past = before  # with the notes that belong to the model as it is
-            wishes = replace(wishes, past=past)
-        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=0 if wishes.past is None else wishes.past.steps)
-        self._node = BackgroundNode(self._loop, experiment, wishes, lock)
+            options = replace(options, past=past)
+        self._loop = ExternalTrainer(
+            model, secrets.randbits(63), steps=0 if options.past is None else options.past.steps
+        )
+        self._node = BackgroundNode(self._loop, experiment, options, lock)
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0
         self._process = os.getpid()
@@ -70,7 +72,7 @@ class LoopMember:
                 if time.monotonic() > deadline:
                     raise NetworkError(f"the swarm's model has not come within {STATE_WITHIN_S:.0f} s")
             self._raise_failure()
-            self._node.look()  # a schedule asks for the progress before the first step
+            self._node.refresh()  # a schedule asks for the progress before the first step
         except BaseException:  # Ctrl-C too: nobody holds the member that would end it
             self._node.stop("it could not join")
             raise

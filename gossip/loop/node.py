@@ -15,22 +15,19 @@ from typing import Any
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
-from gossip.identity.person import chosen_name
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_folder import Addresses, Past, keep_keys
-from gossip.live.node_start import Entry, NodeOptions, enter, enter_again, listen, move_in
+from gossip.live.node_folder import Past, keep_keys
+from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.mirror import Vector
 from gossip.loop.others_models import mean_with
 from gossip.loop.records import member_records
 from gossip.loop.saved_member import SavedMember
-from gossip.net import wire
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
-from gossip.net.transport import ZmqTransport
-from gossip.observe import EventLog, Silent
+from gossip.observe import Silent
 from gossip.protocol.interface import events as ev
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
@@ -38,6 +35,7 @@ from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment, from_canonical
+from gossip.spec.sections import NodeSpec
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
 ANSWER_S = 5.0  # and for its answer to a question
@@ -47,17 +45,20 @@ TICKET_EVERY_S = 1.0  # until it names the present members again
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wishes(NodeOptions):
-    """What the user says of the node."""
+class LoopOptions(NodeOptions):
+    """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # be this member again
 
 
+Wishes = LoopOptions  # its name up to version 0.3.0
+
+
 class BackgroundNode:
-    """Begins when it is made. What is read here at any time the node's thread writes about once a second."""
+    """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
-        self, loop: ExternalTrainer, experiment: Experiment, wishes: Wishes, lock: RunLock | None = None
+        self, loop: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
         """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
 
@@ -72,8 +73,8 @@ class BackgroundNode:
         self.folder: Path | None = None
         self.is_over = False  # the run is: its steps are done, or its owner has stopped it
         self.has_ended = threading.Event()
-        self._loop, self._experiment, self._wishes = loop, experiment, wishes
-        past = wishes.past
+        self._loop, self._experiment, self._options = loop, experiment, options
+        past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
         self._questions: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
         self._wake: Callable[[], None] = lambda: None
@@ -95,9 +96,9 @@ class BackgroundNode:
         """The model holds invalid numbers: leave, and give nobody any of them."""
         self._ask(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
 
-    def look(self, patience_s: float = ANSWER_S) -> None:
-        """Write now what is written about once a second."""
-        self._ask(lambda engine: self._tell(engine.node), patience_s)
+    def refresh(self, patience_s: float = ANSWER_S) -> None:
+        """Update now the attributes that are otherwise updated about once a second."""
+        self._ask(lambda engine: self._publish(engine.node), patience_s)
 
     def recount(self) -> None:
         """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
@@ -105,7 +106,7 @@ class BackgroundNode:
         def count(engine: Engine) -> None:
             engine.notes()
             engine.handle(ev.Tick())
-            self._tell(engine.node)
+            self._publish(engine.node)
 
         self._ask(count)
 
@@ -116,7 +117,10 @@ class BackgroundNode:
             return own
         experiment, keys = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
-        return mean_with(own, experiment.hash, permit, doors, within_s)
+        # The node's own transport belongs to its thread, and its key is linked with these members already.
+        with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
+            transport.use_permit(permit)
+            return mean_with(own, transport, experiment.hash, doors, within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -163,68 +167,38 @@ class BackgroundNode:
                 self._questions.get()[1].set_exception(TimeoutError())
 
     def _run(self) -> None:
-        ledger, main, events, wishes, machine = Ledger(), None, None, self._wishes, self._experiment.node
-        transport = ZmqTransport(
-            self._keys, ledger, advertise=machine.announced, kind_of=wire.kind_of_frames, name=chosen_name()
-        )
-        try:
-            listen(transport, self._endpoint(), was_here=wishes.past is not None)
-            self._wake, self.key = transport.wake, transport.key
-            self._port = int(transport.endpoint.rpartition(":")[2] or 0)
-            run, entry, addresses = self._enter(transport)
-            entry = entry.on(machine)
-            self.folder = run.path
-            if self._lock is None:
-                with contextlib.suppress(OSError):  # a copy of this member trains there: its user has wanted that
-                    self._lock = RunLock.take(run.path)
-            run.note(node={"listen": transport.endpoint})
-            self._own_door = [(transport.address, transport.key)] if transport.address else []
-            self._ticket = entry.ticket([*self._own_door, *entry.seeds], TICKET_VALID_S)
-            self.ticket = self._ticket.text()
-            events = run.open_events()
-            observe = EventLog(events, "node", time.time, Silent())
-            key = self.key.hex()[:8]
-            started = {"key": key, "address": transport.address, "shard": 0, "incarnation": entry.incarnation}
-            observe("started", started)
-            own: dict[str, Any] = {}
-            if wishes.past is not None:
-                steps, notes = wishes.past.steps, wishes.past.notes
-                if notes:
-                    ledger.restore(notes["ledger"])
-                own["resumed"] = Resumed(steps=steps, samples=steps, notes=notes, has_state=bool(notes))
-            main = MainLoop(entry, transport, ledger, addresses, self._loop, observe, **own)
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._unlock)
+            live = self._start(stack)
+            main = MainLoop(live, self._loop, live.observe, **self._resumed(live.ledger))
+            stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
-            self._swarm = entry.experiment, engine.node.keys
-            main.run(lambda: self._look_around(engine, entry))
-            addresses.look_last(engine.node)
+            self._swarm = live.entry.experiment, engine.node.keys
+            main.run(lambda: self._each_round(engine, live.entry))
+            live.addresses.write_now(engine.node)
             outcome = "finished" if self.is_over else "left" if self._loop.is_finite else "failed"
             accuracy = self._loop.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
-            observe("finished", result)
-            run.note(result=result)
-        finally:
-            if main is not None:
-                main.workers.close(CLOSE_S)
-            transport.close()
-            if events is not None:
-                with contextlib.suppress(OSError):  # a full disk was reported when it happened
-                    events.close()
-            if self._lock is not None:
-                self._lock.release()
+            live.observe("finished", result)
+            live.folder.note(result=result)
 
-    def _look_around(self, engine: Engine, entry: Entry) -> None:
+    def _unlock(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
+
+    def _each_round(self, engine: Engine, entry: Entry) -> None:
         """What the main loop does in each round for the user's thread."""
         key = engine.node.keys.key
         if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
             self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
             self.ticket = self._ticket.text()
-        self._tell(engine.node)
+        self._publish(engine.node)
         while not self._questions.empty():
             question, answer = self._questions.get()
             answer.set_result(question(engine))
 
-    def _tell(self, node: Node) -> None:
-        """What the user's thread may ask for at any time."""
+    def _publish(self, node: Node) -> None:
+        """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.life.settling.has_begun
@@ -252,47 +226,67 @@ class BackgroundNode:
         alive = sorted(node.membership.alive(), key=lambda member: (member.key not in node.links.up, member.key))
         return [(member.address, member.key) for member in alive if member.address]
 
-    # -- The way in ----------------------------------------------------------------------------------
+    # -- Start-up ------------------------------------------------------------------------------------
 
-    def _endpoint(self) -> str:
-        """Where others dial us. At any port means the one before, for a member that comes back: they know that one."""
-        endpoint, past = self._experiment.node.endpoint, self._wishes.past
-        return f"{endpoint[:-1]}{past.port}" if past is not None and endpoint.endswith(":0") else endpoint
+    def _start(self, stack: contextlib.ExitStack) -> LiveNode:
+        """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
+        options, saved, invitation = self._options, self._options.past, self._invitation()
+        past = None if saved is None else self._past_of(saved)
+        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past))
+        transport = live.transport
+        self._wake, self.key = transport.wake, transport.key
+        self._port = int(transport.endpoint.rpartition(":")[2] or 0)
+        # A member that never got the swarm's model must not go on alone.
+        has_state = saved is not None and (bool(saved.notes) or invitation is None)
+        live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state)
+        self._compare(live.entry.experiment)
+        live.open_folder()
+        self.folder = live.folder.path
+        if self._lock is None:
+            with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
+                self._lock = RunLock.take(self.folder)
+        live.folder.note(node={"listen": transport.endpoint})
+        self._own_door = [(transport.address, transport.key)] if transport.address else []
+        self._ticket = live.entry.ticket([*self._own_door, *live.entry.seeds], TICKET_VALID_S)
+        self.ticket = self._ticket.text()
+        live.open_log("node", Silent(), shard=0)
+        return live
 
-    def _enter(self, transport: ZmqTransport) -> tuple[RunFolder, Entry, Addresses]:
-        """Found a swarm, join the ticket's, or be a member again. Raises NetworkError, SpecError."""
-        wishes = self._wishes
-        if wishes.past is not None:
-            return self._enter_again(transport, wishes.past)
-        if not wishes.ticket:
-            entry = enter(transport, self._experiment, None)
-        else:
-            entry = enter(transport, None, self._invitation())
-            self._compare(entry.experiment)
-        run = RunFolder.create(entry.experiment, wishes.run_dir)
-        return run, entry, move_in(run, entry, self._keys, wishes)
+    def _machine(self) -> NodeSpec:
+        """This machine's settings. A member that comes back prefers its old port to any: the others know that one."""
+        machine, past = self._experiment.node, self._options.past
+        if past is None or not machine.endpoint.endswith(":0"):
+            return machine
+        return machine.settled(listen=f"{machine.endpoint[:-1]}{past.port}")
 
-    def _enter_again(self, transport: ZmqTransport, saved: SavedMember) -> tuple[RunFolder, Entry, Addresses]:
+    def _past_of(self, saved: SavedMember) -> Past:
+        """The earlier start of a saved member. Its run folder is created again if it is gone. Raises GossipError."""
         experiment = from_canonical(saved.experiment.encode())
         self._compare(experiment)
-        folder = self._wishes.run_dir or Path(saved.folder)
+        folder = self._options.run_dir or Path(saved.folder)
         swarm = saved.swarm_in(folder)
-        run = RunFolder(folder) if swarm is not None else RunFolder.create(experiment, self._wishes.run_dir)
+        run = RunFolder(folder) if swarm is not None else RunFolder.create(experiment, self._options.run_dir)
         keep_keys(run, self._keys)
         if saved.owner_key and not run.owner_key.exists():
             OwnerKey(bytes.fromhex(saved.owner_key)).save(run.owner_key)
-        past = Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
-        invitation = self._invitation()
-        may_be_alone = bool(saved.notes) or invitation is None  # a newcomer's model is worth nothing without the swarm
-        addresses = Addresses(run, past.swarm_now(invitation))
-        return run, enter_again(transport, past, invitation, has_state=may_be_alone), addresses
+        return Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
+
+    def _resumed(self, ledger: Ledger) -> dict[str, Any]:
+        """The settings with which a member that comes back continues its counts; none for a new member."""
+        saved = self._options.past
+        if saved is None:
+            return {}
+        steps, notes = saved.steps, saved.notes
+        if notes:
+            ledger.restore(notes["ledger"])
+        return {"resumed": Resumed(steps=steps, samples=steps, notes=notes, has_state=bool(notes))}
 
     def _invitation(self) -> Ticket | None:
         """The user's ticket, with the members that this machine knows too; None where it names nobody but ourselves."""
-        if not self._wishes.ticket:
+        if not self._options.ticket:
             return None
-        beside = [] if self._wishes.run_dir is None else [self._wishes.run_dir.parent]
-        ticket = with_known_members(parse_ticket(self._wishes.ticket), RUNS, *beside)
+        beside = [] if self._options.run_dir is None else [self._options.run_dir.parent]
+        ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *beside)
         others = tuple(door for door in ticket.seeds if door[1] != self._keys.public)
         return replace(ticket, seeds=others) if others else None
 

@@ -1,7 +1,7 @@
 """Averages the models of a swarm's members as they are now: asks each for its model, as a newcomer does.
 
-Members train on meanwhile, so each part is from a slightly different moment. Who cannot be dialed is left out of the
-mean, and who is slow out of some parts of it.
+Members train on meanwhile, so each part is from a slightly different moment. A member that cannot be dialed is left
+out of the mean, and a slow one out of some parts of it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,11 @@ from gossip.codec.fragment import decode_fragment, fragment_count
 from gossip.errors import PeerError
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK
+from gossip.live.fetcher import Fetcher, Reply
 from gossip.loop.mirror import Vector
-from gossip.net import wire
-from gossip.net.ledger import Ledger
-from gossip.net.security import KeyPair, Permit
 from gossip.net.transport import ZmqTransport
-from gossip.protocol.interface.messages import FragmentRequest, Refusal
-from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
+from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
 
 ASKED_MAX = 8  # members: with more, the mean hardly changes, and each sends a byte per parameter
 BUSY_S = 0.3  # until a member that serves others is asked again
@@ -30,27 +28,27 @@ BUSY_S = 0.3  # until a member that serves others is asked again
 Door = tuple[str, bytes]  # HOST:PORT or several with commas, public key
 
 
-def mean_with(own: Vector, spec_hash: bytes, permit: Permit, doors: Sequence[Door], within_s: float) -> Vector:
-    """The mean of our model, float32[n * BLOCK], and the members' at these doors, as far as they come in time."""
+def mean_with(own: Vector, transport: ZmqTransport, spec_hash: bytes, doors: Sequence[Door], within_s: float) -> Vector:
+    """The mean of our model, float32[n * BLOCK], and those of the members at these doors, as far as they come in time.
+
+    transport: has a permit for the swarm, and no other user.
+    """
     asked = doors[:ASKED_MAX]
-    transport = ZmqTransport(KeyPair.new(), Ledger())
-    transport.use_permit(permit)
-    try:
-        mean = _Mean(own, spec_hash, [key for _, key in asked], transport)
-        for address, key in asked:
-            transport.dial(key, address.partition(",")[0])
-        deadline = time.monotonic() + within_s
-        while mean.awaits_some and (now := time.monotonic()) < deadline:
-            for event in transport.poll(max(0.0, min(deadline, mean.ask(now)) - now)):
-                mean.on_event(event)
-    finally:
-        transport.close()
+    mean = _Mean(own, [key for _, key in asked])
+    fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, mean.on_event)
+    for address, key in asked:
+        transport.dial(key, address.partition(",")[0])
+    deadline = time.monotonic() + within_s
+    while mean.awaits_some and (now := time.monotonic()) < deadline:
+        for reply in fetcher.poll(min(deadline, mean.ask(fetcher, now)) - now):
+            mean.on_reply(reply)
     return mean.result()
 
 
 class _Mean:
-    def __init__(self, own: Vector, spec_hash: bytes, givers: Sequence[bytes], transport: ZmqTransport) -> None:
-        self._spec_hash, self._transport = spec_hash, transport
+    """The sum of the fragments so far, and which ones each member still has to send."""
+
+    def __init__(self, own: Vector, givers: Sequence[bytes]) -> None:
         self._total, self._counts = own.copy(), np.ones(own.size // BLOCK, np.float32)
         fragments = fragment_count(self._counts.size)
         # Each begins with another fragment: where time is short, every part has some.
@@ -64,12 +62,11 @@ class _Mean:
     def awaits_some(self) -> bool:
         return bool(self._left)
 
-    def ask(self, now: float) -> float:
+    def ask(self, fetcher: Fetcher, now: float) -> float:
         """Ask those whose time has come for their next fragments. Returns when to ask again."""
         for key, at in self._ask_at.items():
             if at <= now:
-                request = FragmentRequest(self._left[key][0])
-                self._transport.send(key, (wire.encode_message(request),), wire.kind_of_message(request))
+                fetcher.send(key, FragmentRequest(self._left[key][0]))
                 self._ask_at[key] = math.inf
         return min(self._ask_at.values(), default=math.inf)
 
@@ -79,14 +76,17 @@ class _Mean:
                 self._ask_at[peer] = 0.0
             case LinkDown(peer=peer) | LinkRefused(peer=peer):
                 self._forget(peer)
-            case FramesReceived(peer=peer, frames=frames) if peer in self._ask_at:
-                try:
-                    if len(frames) == 2:
-                        self._add(peer, wire.decode_header(frames[0], self._spec_hash).number, frames[1])
-                    elif isinstance(wire.decode_message(frames[0]), Refusal):
-                        self._ask_at[peer] = time.monotonic() + BUSY_S
-                except PeerError:
-                    self._forget(peer)
+
+    def on_reply(self, reply: Reply) -> None:
+        if reply.peer not in self._ask_at:
+            return
+        if reply.refusal is not None:
+            self._ask_at[reply.peer] = time.monotonic() + BUSY_S
+            return
+        try:
+            self._add(reply.peer, reply.number, reply.body)
+        except PeerError:
+            self._forget(reply.peer)
 
     def result(self) -> Vector:
         self._total /= np.repeat(self._counts, BLOCK)

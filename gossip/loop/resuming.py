@@ -23,17 +23,17 @@ from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment
 
 
-def member_before(wishes: NodeOptions, experiment: Experiment) -> tuple[SavedMember, RunLock] | None:
+def member_before(options: NodeOptions, experiment: Experiment) -> tuple[SavedMember, RunLock] | None:
     """The member of an unfinished run of this model, with the lock on its folder; None where a new run is to begin.
 
     It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Looks into the
-    folder that the wishes name, or else into all of runs/. Raises GossipError.
+    folder that the options name, or else into all of runs/. Raises GossipError.
     """
-    if wishes.fresh:
+    if options.fresh:
         return None
-    swarm_id = parse_ticket(wishes.ticket).swarm_id.hex() if wishes.ticket else ""
+    swarm_id = parse_ticket(options.ticket).swarm_id.hex() if options.ticket else ""
     running = None
-    for folder in _folders(wishes.run_dir):
+    for folder in _folders(options.run_dir):
         try:
             if not _fits(folder, experiment, swarm_id):
                 continue
@@ -48,9 +48,9 @@ def member_before(wishes: NodeOptions, experiment: Experiment) -> tuple[SavedMem
         except BaseException:
             lock.release()
             raise
-    if wishes.run_dir is not None and (wishes.run_dir / "run.json").exists():
+    if options.run_dir is not None and (options.run_dir / "run.json").exists():
         what = "another member trains here now" if running else "holds a run that is over, or of another model or swarm"
-        raise SpecError(f"{wishes.run_dir}: {what}; choose another folder, or remove it")
+        raise SpecError(f"{options.run_dir}: {what}; choose another folder, or remove it")
     if running is not None and not swarm_id:
         warnings.warn(
             f"{running} trains the same already, and this begins a swarm of its own; to train together, join with the "

@@ -12,7 +12,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
-from gossip.loop.node import Wishes
+from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import Swarm
@@ -53,7 +53,7 @@ def join(
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
     past = ticket if isinstance(ticket, SavedMember) else None
-    wishes = Wishes(
+    options = LoopOptions(
         ticket="" if past is not None or ticket is None else str(ticket),
         listen=listen,
         advertise=advertise,
@@ -67,7 +67,7 @@ def join(
     own = unwrapped(model)
 
     def member(counts_steps: bool = True) -> Swarm:
-        return Swarm(own, optimizer, wishes, steps or 0, name, loss, counts_steps)
+        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps)
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
         ranks: Any = Ranks(model.process_group, own, optimizer, lambda: member(counts_steps=False))

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from gossip.errors import SpecError
 from gossip.loop.member import LoopMember
-from gossip.loop.node import Wishes
+from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.parameters import user_model
 from gossip.torch.sampler import SwarmSampler
@@ -45,7 +45,7 @@ class Swarm(LoopMember):
         self,
         model: nn.Module,
         optimizer: Optimizer,
-        wishes: Wishes,
+        options: LoopOptions,
         steps: int,
         name: str,
         loss: Callable[[], Any] | None,
@@ -61,7 +61,7 @@ class Swarm(LoopMember):
                 "expected one of model.parameters(), made after the model"
             )
         self.model, self.optimizer = model, optimizer
-        super().__init__(user_model(model, optimizer, loss), wishes, steps, name, before=_left.pop(model, None))
+        super().__init__(user_model(model, optimizer, loss), options, steps, name, before=_left.pop(model, None))
         _joined.add(model)
         self._hook = after_steps(optimizer, self.step) if counts_steps else None
 

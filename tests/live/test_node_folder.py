@@ -130,7 +130,7 @@ def test_a_founder_notes_its_first_member_at_once_and_a_crowd_once_a_second(tmp_
         node.membership.on_updates(update.key, (update,), 0.0)
 
     def known_at(now: float) -> int:
-        if job := addresses.look(node, now):
+        if job := addresses.job_if_due(node, now):
             job()
         found = read_swarm_file(tmp_path / "run")
         assert found is not None

@@ -9,7 +9,7 @@ import numpy as np
 
 from gossip.loop.external_trainer import UserModel
 from gossip.loop.mirror import Vector
-from gossip.loop.node import Wishes
+from gossip.loop.node import LoopOptions
 
 
 class Weights:
@@ -42,5 +42,5 @@ def model(weights: Weights, *names: str, **more: Any) -> UserModel:
     return UserModel(names=names or (f"w {weights.size}",), numbers=weights, **more)
 
 
-def wishes(folder: Path, ticket: str = "", **more: Any) -> Wishes:
-    return Wishes(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **more)
+def options(folder: Path, ticket: str = "", **more: Any) -> LoopOptions:
+    return LoopOptions(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **more)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import queue
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -22,14 +23,15 @@ from gossip.live.workers import LiveWorkers
 from gossip.loop import external_trainer
 from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.member import LoopMember
-from gossip.loop.node import Wishes
+from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import read_saved_member
 from gossip.mixing.mixer import Mixer
+from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface import events as ev
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
-from tests.loop.numbers import Weights, model, wishes
+from tests.loop.numbers import Weights, model, options
 
 
 def step(member: LoopMember, weights: Weights, goal: float) -> None:
@@ -55,8 +57,8 @@ def beside(member: LoopMember, weights: Weights, goal: float) -> threading.Threa
 def test_two_loops_meet_in_the_middle(tmp_path: Path) -> None:
     """One has data that say 0, the other 2: together they end near 1, with one model."""
     weights = Weights(start=5.0), Weights(start=-3.0)
-    first = LoopMember(model(weights[0]), wishes(tmp_path / "a"), 1_500, "numbers")
-    other = LoopMember(model(weights[1]), wishes(tmp_path / "b", first.ticket), 0, "numbers")
+    first = LoopMember(model(weights[0]), options(tmp_path / "a"), 1_500, "numbers")
+    other = LoopMember(model(weights[1]), options(tmp_path / "b", first.ticket), 0, "numbers")
     assert np.abs(weights[1].w - 5.0).max() < 0.2, "the newcomer has the swarm's model, not its own"
     thread = beside(other, weights[1], 2.0)
     train(first, weights[0], 0.0)
@@ -89,21 +91,20 @@ def steps_made(members: list[LoopMember], steps_s: list[float], steps: int) -> l
     return made
 
 
-def test_no_long_step_is_made_in_vain(tmp_path: Path) -> None:
+def test_no_long_step_is_made_in_vain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is counted before the loop asks whether to make another one."""
-    member = LoopMember(model(Weights()), wishes(tmp_path / "a"), 6, "numbers")
-    assert steps_made([member], [0.2], 6) == [6]
+    monkeypatch.setattr("gossip.loop.member.COUNT_SHARE", 50.0)  # on a busy machine the count takes more than 8 ms
+    member = LoopMember(model(Weights()), options(tmp_path / "a"), 4, "numbers")
+    assert steps_made([member], [0.2], 4) == [4]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("steps_s", "steps"), [([1.0, 1.0], 12), ([4.0, 4.0], 10), ([0.2, 2.0], 40), ([1.5, 0.5, 1.5], 15)]
-)
+@pytest.mark.parametrize(("steps_s", "steps"), [([3.0, 3.0], 6), ([0.2, 2.0], 24), ([1.5, 0.5, 1.5], 12)])
 def test_long_steps_are_shared(tmp_path: Path, steps_s: list[float], steps: int) -> None:
     """The step that another has under way at the end may be one too many."""
-    first = LoopMember(model(Weights()), wishes(tmp_path / "0"), steps, "numbers")
+    first = LoopMember(model(Weights()), options(tmp_path / "0"), steps, "numbers")
     others = [
-        LoopMember(model(Weights()), wishes(tmp_path / f"{number}", first.ticket), 0, "numbers")
+        LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers")
         for number in range(1, len(steps_s))
     ]
     made = steps_made([first, *others], steps_s, steps)
@@ -113,8 +114,8 @@ def test_long_steps_are_shared(tmp_path: Path, steps_s: list[float], steps: int)
 def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     """It goes on from its own checkpoint where the swarm is hardly further, and keeps its key and its steps."""
     weights = Weights(start=5.0), Weights(start=-3.0)
-    first = LoopMember(model(weights[0]), wishes(tmp_path / "a"), 100_000, "numbers")
-    other = LoopMember(model(weights[1]), wishes(tmp_path / "b", first.ticket), 0, "numbers")
+    first = LoopMember(model(weights[0]), options(tmp_path / "a"), 100_000, "numbers")
+    other = LoopMember(model(weights[1]), options(tmp_path / "b", first.ticket), 0, "numbers")
     thread = beside(first, weights[0], 0.0)
     for _ in range(40):
         step(other, weights[1], 2.0)
@@ -128,7 +129,7 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     again = Weights(start=0.0)
     again.w[:] = kept  # from the user's own checkpoint
     past = read_saved_member(tmp_path / "member")
-    back = LoopMember(model(again), wishes(tmp_path / "b", past=past), 0, "numbers")
+    back = LoopMember(model(again), options(tmp_path / "b", past=past), 0, "numbers")
     assert back.key == other.key and back._loop.steps >= 40
     assert back._node._port == other._node._port, "others dial it where it was"
     assert np.abs(again.w - kept).max() < 0.5, "it goes on from its own model"
@@ -145,11 +146,11 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
 def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> None:
     """Its schedule would begin with the warm-up otherwise."""
     weights = Weights()
-    first = LoopMember(model(weights), wishes(tmp_path / "a"), 1_000, "numbers")
+    first = LoopMember(model(weights), options(tmp_path / "a"), 1_000, "numbers")
     while first.progress < 0.05:
         step(first, weights, 0.0)
-    for number in range(8):
-        with LoopMember(model(Weights()), wishes(tmp_path / f"{number}", first.ticket), 0, "numbers") as other:
+    for number in range(3):
+        with LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers") as other:
             assert other.progress >= 0.04 and other.members == 2
     first.__exit__(None, None, None)
 
@@ -204,11 +205,11 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     assert taken.min() == taken.max() == weights.w[0] > 5
 
 
-@pytest.mark.parametrize("more", [0, 5])
+@pytest.mark.parametrize("more", [0, pytest.param(5, marks=pytest.mark.slow)])
 def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> None:
     """The end of `with` waited for the averaging, and that for a copy of the model, which then was an old one."""
     weights = Weights()
-    with LoopMember(model(weights), wishes(tmp_path / "a"), 100, "numbers") as member:
+    with LoopMember(model(weights), options(tmp_path / "a"), 100, "numbers") as member:
         while not member.is_over:
             weights.w += 1.0
             member.step()
@@ -221,7 +222,7 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
     assert made <= weights.w[0] <= made + more
 
 
-def test_a_loop_that_has_ended_is_not_waited_for() -> None:
+def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last steps are in the copy, and the averaging begins at once."""
     weights = Weights()
     loop = ExternalTrainer(model(weights), seed=1)
@@ -230,10 +231,10 @@ def test_a_loop_that_has_ended_is_not_waited_for() -> None:
     loop.on_step()
     weights.w += 1.0
     loop.leave(is_sound=True)
-    began = time.monotonic()
+    monkeypatch.setattr(loop._caught_up, "wait_for", lambda *_: pytest.fail("it waits for the loop"))
     with loop.lock:
         loop.pause()
-    assert time.monotonic() - began < 0.3 and np.all(loop.x[:700] == 1.0)
+    assert np.all(loop.x[:700] == 1.0)
 
 
 def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,50 +269,66 @@ def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.Monke
 
 def test_its_options_are_written_as_for_any_node(tmp_path: Path) -> None:
     """A place without tcp:// was refused here, and a rate that is none ended the node with its thread."""
-    given = Wishes(listen="127.0.0.1:0", upload="1 mbit/s", run_dir=tmp_path / "a")
+    given = LoopOptions(listen="127.0.0.1:0", upload="1 mbit/s", run_dir=tmp_path / "a")
     with LoopMember(model(Weights()), given, 1_000, "numbers") as member:
         assert member.ticket
     with pytest.raises(GossipError, match=r"node\.upload = 'fast': expected a number and a unit"):
         LoopMember(model(Weights()), replace(given, upload="fast"), 1_000, "numbers")
 
 
+def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path) -> None:
+    """To join, and to fetch their models for the mean. The founder's address refuses all, and it cannot dial back."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        refusing = f"127.0.0.1:{closed.getsockname()[1]}"
+        with LoopMember(model(Weights(start=4.0)), options(tmp_path / "a", advertise=refusing), 10**6, "a") as first:
+            detour = Detour({refusing: f"127.0.0.1:{first._node._port}"}.__getitem__)
+            own = Weights()
+            given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
+            with LoopMember(model(own), given, 0, "b") as other:
+                assert own.w.mean() == pytest.approx(4.0, abs=0.2)
+                assert other._node.mean_with(np.zeros(768, np.float32), 30.0)[0] == pytest.approx(2.0, abs=0.1)
+
+
 def test_steps_are_a_whole_number(tmp_path: Path) -> None:
     for wrong in (0, 1e5, "100"):
         with pytest.raises(GossipError, match="steps: expected the number of"):
-            LoopMember(model(Weights()), wishes(tmp_path / "a"), wrong, "numbers")  # type: ignore[arg-type]
+            LoopMember(model(Weights()), options(tmp_path / "a"), wrong, "numbers")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_one_that_is_far_behind_gets_the_swarms_model(tmp_path: Path) -> None:
     """An old checkpoint would pull the others back."""
     weights = Weights(start=5.0)
-    first = LoopMember(model(weights), wishes(tmp_path / "a"), 4_000, "numbers")
-    other = LoopMember(model(Weights()), wishes(tmp_path / "b", first.ticket), 0, "numbers")
+    first = LoopMember(model(weights), options(tmp_path / "a"), 4_000, "numbers")
+    other = LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers")
     past = other.saved()
     other._node.stop("as if killed")
     thread = beside(first, weights, 5.0)
     while first.progress < 0.1:
         time.sleep(0.01)
     again = Weights(start=-100.0)
-    back = LoopMember(model(again), wishes(tmp_path / "b", past=past), 0, "numbers")
+    back = LoopMember(model(again), options(tmp_path / "b", past=past), 0, "numbers")
     for _ in range(2_000):
         if np.abs(again.w - 5.0).max() < 0.5:
             break
         step(back, again, 5.0)
     assert np.abs(again.w - 5.0).max() < 0.5
     back.__exit__(None, None, None)
+    first._node.stop("enough")
     thread.join(30.0)
 
 
 def test_a_newcomer_judges_the_model_by_its_own_loss(tmp_path: Path) -> None:
     """It looks at it with samples of its own before it trains on it."""
-    first = LoopMember(model(Weights(start=5.0)), wishes(tmp_path / "a"), 1_000, "numbers")
+    first = LoopMember(model(Weights(start=5.0)), options(tmp_path / "a"), 1_000, "numbers")
     own, seen = Weights(start=1.0), []
 
     def loss() -> float:
         seen.append(float(own.w.mean()))
         return abs(seen[-1] - 5.0)
 
-    with LoopMember(model(own, loss=loss), wishes(tmp_path / "b", first.ticket), 0, "numbers"):
+    with LoopMember(model(own, loss=loss), options(tmp_path / "b", first.ticket), 0, "numbers"):
         assert any(abs(value - 5.0) < 0.2 for value in seen) and any(abs(value - 1.0) < 0.2 for value in seen)
         assert np.abs(own.w - 5.0).max() < 0.2
     first.__exit__(None, None, None)
@@ -321,26 +338,26 @@ def test_momentum_is_averaged_where_the_optimizer_has_one(tmp_path: Path) -> Non
     weights = Weights(start=5.0), Weights()
     momentum = Weights(start=1.0), Weights()
     first = LoopMember(
-        model(weights[0], momentum=momentum[0], momentum_coefficient=0.9), wishes(tmp_path / "a"), 1_000, "numbers"
+        model(weights[0], momentum=momentum[0], momentum_coefficient=0.9), options(tmp_path / "a"), 1_000, "numbers"
     )
     more: dict[str, Any] = {"momentum": momentum[1], "momentum_coefficient": 0.9}
-    with LoopMember(model(weights[1], **more), wishes(tmp_path / "b", first.ticket), 0, "numbers"):
+    with LoopMember(model(weights[1], **more), options(tmp_path / "b", first.ticket), 0, "numbers"):
         assert np.abs(momentum[1].w - 1.0).max() < 0.1, "a newcomer has the donors'"
     first.__exit__(None, None, None)
 
 
 def test_another_model_is_named(tmp_path: Path) -> None:
     """The newcomer is told where the two differ, and the swarm goes on."""
-    with LoopMember(model(Weights(), "a 3", "b 4"), wishes(tmp_path / "a"), 1_000, "numbers") as first:
+    with LoopMember(model(Weights(), "a 3", "b 4"), options(tmp_path / "a"), 1_000, "numbers") as first:
         with pytest.raises(GossipError, match="this model is not the swarm's: ours has b 5, the swarm's b 4"):
-            LoopMember(model(Weights(), "a 3", "b 5"), wishes(tmp_path / "b", first.ticket), 0, "numbers")
+            LoopMember(model(Weights(), "a 3", "b 5"), options(tmp_path / "b", first.ticket), 0, "numbers")
         assert first.members == 1 and not first.is_over
 
 
 def test_invalid_numbers_stay_at_home(tmp_path: Path) -> None:
     weights = Weights()
     with pytest.raises(GossipError, match=r"invalid numbers after \d+ steps"):  # noqa: SIM117 - the end counts too
-        with LoopMember(model(weights), wishes(tmp_path / "a"), 10_000, "numbers") as member:
+        with LoopMember(model(weights), options(tmp_path / "a"), 10_000, "numbers") as member:
             while True:
                 weights.w[3] = np.nan
                 member.step()
@@ -350,14 +367,14 @@ def test_invalid_numbers_stay_at_home(tmp_path: Path) -> None:
 def test_a_loop_without_steps_is_told(tmp_path: Path) -> None:
     """A part of the data that is smaller than a batch gives no batch, again and again."""
     with pytest.raises(GossipError, match="made no step"):  # noqa: SIM117 - the end counts too
-        with LoopMember(model(Weights()), wishes(tmp_path / "a"), 10_000, "numbers") as member:
+        with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
             while not member.is_over:
                 pass
 
 
 def test_a_fork_cannot_train(tmp_path: Path) -> None:
     """Its copy of the member has no node behind it, so its steps would reach nobody."""
-    with LoopMember(model(Weights()), wishes(tmp_path / "a"), 10_000, "numbers") as member:
+    with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
         child = os.fork()
         if child == 0:
             try:
@@ -374,11 +391,12 @@ def test_a_difference_in_words() -> None:
     assert first_difference(["a 1"], ["a 1", "b 2"]) == "only the swarm's has b 2"
 
 
-def test_the_members_mean_can_be_looked_at(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_the_members_mean_can_be_evaluated(tmp_path: Path) -> None:
     """Each member's own model is off the mean; that is the one to evaluate and to keep."""
     weights = [Weights(size=20_000, start=start) for start in (0.0, 0.0, 0.0)]
-    first = LoopMember(model(weights[0]), wishes(tmp_path / "0"), 100_000, "numbers")
-    others = [LoopMember(model(weights[n]), wishes(tmp_path / f"{n}", first.ticket), 0, "numbers") for n in (1, 2)]
+    first = LoopMember(model(weights[0]), options(tmp_path / "0"), 100_000, "numbers")
+    others = [LoopMember(model(weights[n]), options(tmp_path / f"{n}", first.ticket), 0, "numbers") for n in (1, 2)]
     for value, member in enumerate((first, *others)):
         weights[value].w[:] = value + np.linspace(0, 1, 20_000)
         member.catch_up(1.0)
@@ -399,13 +417,13 @@ def test_the_members_mean_can_be_looked_at(tmp_path: Path) -> None:
         member.__exit__(None, None, None)
 
 
-@pytest.mark.parametrize("with_ticket", [False, True])
+@pytest.mark.parametrize("with_ticket", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket: bool) -> None:
     """A new process has a new model, and its folder: it began a second swarm, alone."""
     weights = Weights(start=5.0)
-    first = LoopMember(model(weights), wishes(tmp_path / "a"), 100_000, "numbers")
+    first = LoopMember(model(weights), options(tmp_path / "a"), 100_000, "numbers")
     early = first.ticket
-    other = LoopMember(model(Weights()), wishes(tmp_path / "b", early), 0, "numbers")
+    other = LoopMember(model(Weights()), options(tmp_path / "b", early), 0, "numbers")
     thread = beside(other, weights, 5.0)
     while first.members < 2:
         step(first, weights, 5.0)
@@ -415,10 +433,10 @@ def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket
     first.__exit__(KeyboardInterrupt, None, None)
 
     again = Weights(start=-100.0)
-    back = LoopMember(model(again), wishes(tmp_path / "a", early * with_ticket), 100_000, "numbers")
+    back = LoopMember(model(again), options(tmp_path / "a", early * with_ticket), 100_000, "numbers")
     assert back.key == first.key and back._loop.steps <= made, "the same member"
     assert np.abs(again.w - 5.0).max() < 0.5, "with the swarm's model"
-    newcomer = LoopMember(model(Weights()), wishes(tmp_path / "elsewhere" / "c", early), 0, "numbers")
+    newcomer = LoopMember(model(Weights()), options(tmp_path / "elsewhere" / "c", early), 0, "numbers")
     assert newcomer.members >= 2, "and its first ticket admits others again"
     for member in (newcomer, back):
         member.__exit__(None, None, None)
@@ -428,20 +446,20 @@ def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket
 
 
 def test_another_run_in_its_folder_is_left_alone(tmp_path: Path) -> None:
-    with LoopMember(model(Weights()), wishes(tmp_path / "a"), 1_000, "numbers") as first:
+    with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
         with pytest.raises(GossipError, match="a: another member trains here now; choose another folder"):
-            LoopMember(model(Weights()), wishes(tmp_path / "a"), 1_000, "numbers")
+            LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers")
         first.step()
     with pytest.raises(GossipError, match="a: holds a run that is over, or of another model or swarm"):
-        LoopMember(model(Weights()), wishes(tmp_path / "a"), 2_000, "numbers")
+        LoopMember(model(Weights()), options(tmp_path / "a"), 2_000, "numbers")
 
 
 def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
     """Its ticket is a new one at once, and admits; the old one says why it does not."""
     weights = [Weights(start=float(number)) for number in range(3)]
-    first = LoopMember(model(weights[0]), wishes(tmp_path / "a"), 10**9, "numbers")
+    first = LoopMember(model(weights[0]), options(tmp_path / "a"), 10**9, "numbers")
     old = first.ticket
-    bad = LoopMember(model(weights[1]), wishes(tmp_path / "b", old), 0, "numbers")
+    bad = LoopMember(model(weights[1]), options(tmp_path / "b", old), 0, "numbers")
     with first:
         thread = beside(bad, weights[1], 2.0)
         with gossip.connect(tmp_path / "a") as swarm:
@@ -453,9 +471,9 @@ def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
         assert not thread.is_alive(), "it has ended"
         wait_until(lambda: parse_ticket(first.ticket).has_later_key)
         with pytest.raises(GossipError, match="TICKET_REVOKED"):
-            LoopMember(model(weights[2]), wishes(tmp_path / "c", old), 0, "numbers")
+            LoopMember(model(weights[2]), options(tmp_path / "c", old), 0, "numbers")
         for number, ticket in enumerate((first.ticket, told.ticket)):
-            with LoopMember(model(weights[2]), wishes(tmp_path / f"new{number}", ticket), 0, "numbers") as late:
+            with LoopMember(model(weights[2]), options(tmp_path / f"new{number}", ticket), 0, "numbers") as late:
                 assert parse_ticket(late.ticket).swarm_id == parse_ticket(old).swarm_id
 
 

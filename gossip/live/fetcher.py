@@ -1,0 +1,154 @@
+"""Fetches bytes in pieces from members, for code that polls a transport itself because no engine does.
+
+The caller knows the request to send and what the bytes mean. The fetcher matches replies to requests, keeps a window
+of them in flight and asks again. All other events, known or not, go to the caller unchanged.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from gossip.errors import PeerError
+from gossip.net import wire
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.messages import PIECE_BYTES, Message, PayloadKind, Refusal
+from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
+
+WINDOW = 8  # pieces requested at once
+DIAL_EVERY_S = 2.0  # between dials to the seeds while no member is linked
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A member's reply to the request with this number: the body of a payload, or the code of a refusal."""
+
+    peer: bytes
+    number: int
+    body: bytes = b""
+    refusal: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeouts:
+    """How long a download waits, in seconds."""
+
+    window_s: float  # for the replies to one window of requests
+    retry_s: float  # before it asks again for a piece that was refused or has not come
+    stalled_s: float = math.inf  # without a piece, until it gives up
+    total_s: float = math.inf
+
+
+class Fetcher:
+    """Requests payloads of one kind. Blocks, and must be used on the thread that owns the transport."""
+
+    def __init__(
+        self,
+        transport: ZmqTransport,
+        spec_hash: bytes,
+        kind: PayloadKind,
+        on_other: Callable[[WireEvent], object],
+        seeds: Sequence[tuple[str, bytes]] = (),
+    ) -> None:
+        """on_other: gets every event but replies. seeds: (address, key) of members to dial while none is linked."""
+        self._transport, self._spec_hash, self._kind = transport, spec_hash, kind
+        self._on_other, self._seeds = on_other, seeds
+        self._linked: set[bytes] = set()
+        self._dial_at = 0.0
+
+    def send(self, peer: bytes, request: Message) -> None:
+        self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request))
+
+    def poll(self, timeout_s: float) -> list[Reply]:
+        """The replies that have arrived. Waits for the first event of any sort, `timeout_s` at most."""
+        if not self._linked and (now := time.monotonic()) >= self._dial_at:
+            self._dial_at = now + DIAL_EVERY_S
+            for address, key in self._seeds:
+                self._transport.dial(key, address.partition(",")[0])
+        replies = []
+        for event in self._transport.poll(max(0.0, timeout_s)):
+            if isinstance(event, LinkUp):
+                self._linked.add(event.peer)
+            elif isinstance(event, LinkDown):
+                self._linked.discard(event.peer)
+            if (reply := self._reply_in(event)) is not None:
+                replies.append(reply)
+            else:
+                self._on_other(event)
+        return replies
+
+    def wait(self, peer: bytes, seconds: float) -> None:
+        """Keep the links served for so long, or until the one to `peer` is lost. Late replies are dropped."""
+        deadline = time.monotonic() + seconds
+        while self._transport.is_up(peer) and (now := time.monotonic()) < deadline:
+            self.poll(deadline - now)
+
+    def ask(self, peer: bytes, requests: Mapping[int, Message], timeout_s: float) -> list[Reply | None]:
+        """Send requests, keyed by the number that the reply will carry. Returns the replies in the same order.
+
+        None stands for a reply that has not come in time, or before the link was lost.
+        """
+        for request in requests.values():
+            self.send(peer, request)
+        replies: dict[int, Reply] = {}
+        deadline = time.monotonic() + timeout_s
+        while len(replies) < len(requests) and self._transport.is_up(peer) and (now := time.monotonic()) < deadline:
+            arrived = self.poll(deadline - now)
+            replies |= {reply.number: reply for reply in arrived if reply.peer == peer and reply.number in requests}
+        return [replies.get(number) for number in requests]
+
+    def download(
+        self,
+        peer: bytes,
+        size: int,
+        request_at: Callable[[int], tuple[int, Message]],
+        timeouts: Timeouts,
+        *,
+        beginning: bytes = b"",
+        prefix_bytes: int = 0,
+    ) -> bytes:
+        """`size` bytes, in pieces of PIECE_BYTES; fewer if the link is lost or the time is up.
+
+        request_at(offset): (number that the reply will carry, request for the piece there). beginning: the bytes that
+        the caller has already. prefix_bytes: so many precede the piece in each payload, and are dropped.
+        """
+        content = bytearray(beginning)
+        began = grew_at = time.monotonic()
+        while len(content) < size and self._transport.is_up(peer):
+            if time.monotonic() > min(began + timeouts.total_s, grew_at + timeouts.stalled_s):
+                break
+            requests = dict(map(request_at, range(len(content), size, PIECE_BYTES)[:WINDOW]))
+            had = len(content)
+            for reply in self.ask(peer, requests, timeouts.window_s):
+                if reply is None or len(reply.body) - prefix_bytes != min(PIECE_BYTES, size - len(content)):
+                    break
+                content += reply.body[prefix_bytes:]
+            if len(content) > had:
+                grew_at = time.monotonic()
+            else:
+                self.wait(peer, timeouts.retry_s)
+        return bytes(content)
+
+    def _reply_in(self, event: WireEvent) -> Reply | None:
+        match event, message_in(event):
+            case FramesReceived(peer=peer), Refusal(kind=self._kind) as refusal:
+                return Reply(peer, refusal.number, refusal=refusal.code)
+            case FramesReceived(peer=peer, frames=(head, body)), _:
+                try:
+                    header = wire.decode_header(head, self._spec_hash)
+                except PeerError:
+                    return None
+                return Reply(peer, header.number, body) if header.kind == self._kind else None
+        return None
+
+
+def message_in(event: WireEvent) -> Message | None:
+    """The control message that this event carries; None for any other event, and for one that we cannot read."""
+    if not isinstance(event, FramesReceived) or len(event.frames) != 1:
+        return None
+    try:
+        return wire.decode_message(event.frames[0])
+    except PeerError:
+        return None

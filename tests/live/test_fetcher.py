@@ -1,0 +1,128 @@
+"""Downloads in pieces, from a scripted member that is busy, loses replies, or speaks a later version."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import numpy as np
+import pytest
+
+from gossip.codec.fragment import Fragment, encode_fragment
+from gossip.live import fetcher
+from gossip.live.fetcher import WINDOW, Fetcher, Timeouts
+from gossip.loop.others_models import mean_with
+from gossip.net import wire
+from gossip.protocol.interface.messages import PIECE_BYTES, VERSION, Header, PayloadKind, Refusal, WorkRequest
+from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
+
+SPEC, PEER = b"spechash", b"p" * 32
+CONTENT = np.random.default_rng(1).bytes((WINDOW + 2) * PIECE_BYTES + 7)
+TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)
+
+
+class ScriptedTransport:
+    """Answers each request with the events that `answer` returns. Waiting only advances `now`."""
+
+    def __init__(self, answer: Callable[[Any], list[WireEvent]]) -> None:
+        self.now, self.requests = 0.0, list[Any]()
+        self._answer, self._events, self._is_up = answer, list[WireEvent](), True
+
+    def dial(self, peer: bytes, address: str) -> None:
+        self._events.append(LinkUp(peer, True, address))
+
+    def is_up(self, peer: bytes) -> bool:
+        return self._is_up
+
+    def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> None:
+        self.requests.append(wire.decode_message(frames[0]))
+        self._events += self._answer(self.requests[-1])
+
+    def poll(self, timeout_s: float) -> list[WireEvent]:
+        events, self._events = self._events, []
+        self.now += 0.001 if events else timeout_s + 0.001
+        self._is_up &= not any(isinstance(event, LinkDown) for event in events)
+        return events
+
+
+def payload(number: int, body: bytes, kind: PayloadKind = PayloadKind.WORK, peer: bytes = PEER) -> FramesReceived:
+    return FramesReceived(peer, (wire.encode_header(Header(kind, 0, number, 0), SPEC), body))
+
+
+def piece(request: WorkRequest) -> FramesReceived:
+    return payload(request.offset, CONTENT[request.offset : request.offset + PIECE_BYTES])
+
+
+def refusal(kind: PayloadKind, number: int) -> FramesReceived:
+    return FramesReceived(PEER, (wire.encode_message(Refusal(kind, number, "BUSY")),))
+
+
+def unrelated(number: int) -> list[WireEvent]:
+    """A message and a payload of a later version, garbage, and replies of another kind with the same number."""
+    head, body = payload(number, bytes(PIECE_BYTES)).frames
+    return [
+        FramesReceived(PEER, (msgpack.packb([VERSION, 99, "new"]),)),
+        FramesReceived(PEER, (head[:1] + bytes([99]) + head[2:], body)),
+        FramesReceived(PEER, (b"garbage",)),
+        FramesReceived(PEER, (b"garbage", body)),
+        payload(number, body, PayloadKind.PIECE),
+        refusal(PayloadKind.OFFER, number),
+    ]
+
+
+@pytest.fixture
+def download(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[bytes, Any, list[WireEvent]]]:
+    """download(answer) -> (what arrived of CONTENT, the transport, the events that were passed on)."""
+
+    def run(answer: Any, timeouts: Timeouts = TIMEOUTS) -> tuple[bytes, Any, list[WireEvent]]:
+        transport: Any = ScriptedTransport(answer)
+        others: list[WireEvent] = []
+        monkeypatch.setattr(fetcher, "time", SimpleNamespace(monotonic=lambda: transport.now))
+        client = Fetcher(transport, SPEC, PayloadKind.WORK, others.append)
+        content = client.download(PEER, len(CONTENT), lambda offset: (offset, WorkRequest(1, offset)), timeouts)
+        return content, transport, others
+
+    return run
+
+
+def test_unknown_messages_and_payloads_are_passed_on(download: Any) -> None:
+    content, transport, others = download(lambda request: [piece(request), *unrelated(request.offset)])
+    assert content == CONTENT and len(transport.requests) == WINDOW + 3, "no piece is asked for twice"
+    assert others == [event for request in transport.requests for event in unrelated(request.offset)]
+
+
+def test_a_piece_from_another_member_is_not_taken(download: Any) -> None:
+    content, _, _ = download(lambda r: [piece(r), payload(r.offset, bytes(PIECE_BYTES), peer=b"q" * 32)])
+    assert content == CONTENT
+
+
+def test_refused_lost_and_short_pieces_are_asked_for_again(download: Any) -> None:
+    once = {0: [refusal(PayloadKind.WORK, 0)], 8 * PIECE_BYTES: [], 10 * PIECE_BYTES: [payload(10 * PIECE_BYTES, b"x")]}
+    content, _, _ = download(lambda request: once.pop(request.offset, [piece(request)]))
+    assert content == CONTENT and not once
+
+
+@pytest.mark.parametrize("timeouts", [TIMEOUTS, Timeouts(window_s=3.0, retry_s=0.3, total_s=10.0)])
+def test_a_member_that_stays_busy_is_given_up_without_being_flooded(download: Any, timeouts: Timeouts) -> None:
+    content, transport, _ = download(lambda request: [refusal(PayloadKind.WORK, request.offset)], timeouts)
+    assert content == b"" and 10.0 < transport.now < 11.0 and len(transport.requests) < 300
+
+
+def test_a_lost_link_ends_the_download_at_once(download: Any) -> None:
+    content, transport, _ = download(lambda request: [LinkDown(PEER, "gone")] if request.offset else [piece(request)])
+    assert content == CONTENT[:PIECE_BYTES] and transport.now < 1.0
+
+
+def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
+    """An event that could not be read must not count as the member's failure."""
+    fours, zeros = (np.float32([4.0]), np.full(256, 127, np.int8)), (np.float32([0.0]), np.zeros(256, np.int8))
+    body = encode_fragment(Fragment(0, np.zeros(1, np.uint8), *fours, *zeros)).body
+
+    def answer(request: Any) -> list[WireEvent]:
+        return [*unrelated(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
+
+    transport: Any = ScriptedTransport(answer)
+    mean = mean_with(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], 5.0)
+    assert mean == pytest.approx(2.0, abs=0.05)
