@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
-import os
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -18,11 +15,9 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 from gossip.errors import GossipError  # noqa: E402
 from gossip.torch import hooks, join  # noqa: E402
+from tests.torch.fork_server import CHECKOUT, PACKAGES, ForkServer, Process  # noqa: E402
 
-pytestmark = pytest.mark.slow  # also the quick ones: together they take minutes
-CHECKOUT = Path(__file__).parents[2]
-# Without a checkout's folder datasets/, which would be taken for Hugging Face's package.
-PACKAGES = [place for place in sys.path if not (Path(place) / "datasets" / "mnist.toml").exists()]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 X = torch.rand(256, 4, generator=torch.Generator().manual_seed(1))
 Y = X.sum(1, keepdim=True)
 
@@ -45,23 +40,7 @@ def is_right(model: Any) -> bool:
 
 
 def test_hugging_face_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends when the swarm's steps are done, before its own are."""
-    monkeypatch.setattr(sys, "path", PACKAGES)
-    transformers = pytest.importorskip("transformers")
-    model = Sum()
-    data = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
-    callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
-    arguments = transformers.TrainingArguments(
-        output_dir=str(tmp_path / "out"), max_steps=5_000, learning_rate=0.05, report_to=[], save_strategy="no",
-        per_device_train_batch_size=16, use_cpu=True, disable_tqdm=True, lr_scheduler_type="constant",
-    )  # fmt: skip
-    trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback])
-    trainer.train()
-    assert 500 < trainer.state.global_step < 3_000 and is_right(model)
-
-
-def test_a_schedule_ends_with_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The swarm makes 600 steps where the trainer has planned 5,000: its rate falls to 0 all the same."""
+    """The swarm makes 600 steps where the trainer has planned 5,000: it ends then, and its rate falls to 0."""
     monkeypatch.setattr(sys, "path", PACKAGES)
     transformers = pytest.importorskip("transformers")
     callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
@@ -72,7 +51,8 @@ def test_a_schedule_ends_with_the_run(tmp_path: Path, monkeypatch: pytest.Monkey
     data = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
     trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback])
     trainer.train()
-    assert trainer.state.global_step < 3_000 and trainer.lr_scheduler.get_last_lr()[0] < 0.002
+    assert 500 < trainer.state.global_step < 3_000 and is_right(trainer.model)
+    assert trainer.lr_scheduler.get_last_lr()[0] < 0.002
 
 
 def test_a_latecomers_schedule_begins_at_the_swarms_place() -> None:
@@ -129,7 +109,6 @@ def test_lightning(tmp_path: Path) -> None:
 TRAINER = """
 import json, os, sys, time, torch, transformers
 from gossip.torch.hooks import trainer_callback
-torch.set_num_threads(1)
 name, ticket, best = sys.argv[1:4]
 seen, rates = [], []
 
@@ -179,48 +158,18 @@ print(json.dumps([seen, rates, sorted(weights), sorted(kept or []), trainer.stat
 """
 
 
-def started(script: str, folder: Path, *words: str, **more: str) -> subprocess.Popen[str]:
-    """A member in a process of its own, from a folder in which nothing shadows a package."""
-    (folder / "gossip").is_symlink() or (folder / "gossip").symlink_to(CHECKOUT / "gossip")
-    path = [str(folder), *PACKAGES]
-    return subprocess.Popen(
-        [sys.executable, "-c", HEAD + script, *words],
-        cwd=folder, env=os.environ | {"MEMBER_PATH": json.dumps(path), "HF_HUB_OFFLINE": "1"} | more,
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
-
-
-HEAD = """
-import json, os, sys
-sys.path[:] = json.loads(os.environ["MEMBER_PATH"])
-"""
-
-
-def told(member: subprocess.Popen[str]) -> Any:
-    """The next thing that it says in JSON, among what its trainer prints."""
-    assert member.stdout is not None
-    for line in member.stdout:
-        if line.startswith(("[", '"')):
-            return json.loads(line)
-    raise AssertionError(f"ended with {member.wait()}")
-
-
-def go_on(member: subprocess.Popen[str]) -> None:
-    assert member.stdin is not None
-    member.stdin.write("\n")
-    member.stdin.flush()
-
-
-@pytest.mark.slow
-def test_two_trainers_share_the_work(tmp_path: Path) -> None:
+def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     """Both draw the same order, and plan all steps for themselves: 256 here, which they make together."""
     pytest.importorskip("transformers")
-    first = started(TRAINER, tmp_path, "first", "", "")
-    other = started(TRAINER, tmp_path, "other", told(first), "")
-    told(other)
-    go_on(first)
-    go_on(other)
-    (seen, rates, weights, _, steps), (its_seen, its_rates, its_weights, _, its_steps) = told(first), told(other)
+    first = forks.start(TRAINER, tmp_path, "first", "", "")
+    other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "")
+    other.read_json()
+    first.resume()
+    other.resume()
+    (seen, rates, weights, _, steps), (its_seen, its_rates, its_weights, _, its_steps) = (
+        first.read_json(),
+        other.read_json(),
+    )
     assert not set(its_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
     assert rates[-1] < 0.05 * rates[0] and its_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
     # Each hears of the other's steps late: about 263 in all, and more on a busy machine. Unshared, they would be 512.
@@ -228,41 +177,39 @@ def test_two_trainers_share_the_work(tmp_path: Path) -> None:
     assert weights == pytest.approx(its_weights, abs=0.01), "they end with the members' mean"
 
 
-@pytest.mark.slow
-def test_the_best_model_stays(tmp_path: Path) -> None:
+def test_the_best_model_stays(forks: ForkServer, tmp_path: Path) -> None:
     """Trainer loads it at the very end. It is the members' mean at some time."""
     pytest.importorskip("transformers")
-    first = started(TRAINER, tmp_path, "first", "", "best")
-    other = started(TRAINER, tmp_path, "other", told(first), "best")
-    told(other)
-    go_on(first)
-    go_on(other)
+    first = forks.start(TRAINER, tmp_path, "first", "", "best")
+    other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "best")
+    other.read_json()
+    first.resume()
+    other.resume()
     for member in first, other:
-        _, _, weights, kept, _ = told(member)
+        _, _, weights, kept, _ = member.read_json()
         assert kept and weights == kept
 
 
-@pytest.mark.slow
-def test_ranks_of_a_trainer_are_one_member(tmp_path: Path) -> None:
+def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """torchrun starts a process per card: each began a swarm of its own, or none but the first exchanged."""
     pytest.importorskip("transformers")
     ranked = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
     ranks = [
-        started(TRAINER, tmp_path, "ranks", "", "", **ranked, EPOCHS="20", RANK=str(rank), LOCAL_RANK=str(rank))
+        forks.start(TRAINER, tmp_path, "ranks", "", "", **ranked, EPOCHS="10", RANK=str(rank), LOCAL_RANK=str(rank))
         for rank in range(2)
     ]
-    other = started(TRAINER, tmp_path, "other", told(ranks[0]), "", EPOCHS="20")
-    told(other)
+    other = forks.start(TRAINER, tmp_path, "other", ranks[0].read_json(), "", EPOCHS="10")
+    other.read_json()
     for member in (ranks[0], other):
-        go_on(member)
-    go_on(ranks[1])
-    (seen, _, weights, _, steps), (its_seen, _, its_weights, _, its_steps) = told(ranks[0]), told(ranks[1])
-    others_seen, _, others_weights, _, others_steps = told(other)
+        member.resume()
+    ranks[1].resume()
+    (seen, _, weights, _, steps), (its_seen, _, its_weights, _, its_steps) = ranks[0].read_json(), ranks[1].read_json()
+    others_seen, _, others_weights, _, others_steps = other.read_json()
     assert steps == its_steps and weights == its_weights, "one model on both"
     assert not set(seen[16:48]) & set(its_seen[16:48]), "they divide the member's part"
     assert not set(others_seen[8:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
     assert weights == pytest.approx(others_weights, abs=0.01)
-    assert 600 <= steps + others_steps <= 750, "a step of all ranks is one: 640 are planned"
+    assert 300 <= steps + others_steps <= 430, "a step of all ranks is one: 320 are planned"
 
 
 def free_port() -> int:
@@ -412,7 +359,6 @@ def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
 LIGHTNING = """
 import json, sys, time, torch, lightning
 from gossip.torch.hooks import lightning_callback
-torch.set_num_threads(1)
 name, ticket, devices = sys.argv[1], sys.argv[2], int(sys.argv[3])
 seen = []
 
@@ -450,17 +396,17 @@ print(json.dumps([seen, weights, trainer.global_step, rate]), flush=True)
 """
 
 
-def test_ranks_of_lightning_are_one_member(tmp_path: Path) -> None:
+def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """DistributedDataParallel inside a machine, which Lightning starts, and a swarm between machines."""
     pytest.importorskip("lightning")
     place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "NODE_RANK": "0"}
-    ranks = [started(LIGHTNING, tmp_path, "ranks", "", "2", **place, LOCAL_RANK=str(rank)) for rank in range(2)]
-    other = started(LIGHTNING, tmp_path, "other", told(ranks[0]), "1")
-    told(other)
+    ranks = [forks.start(LIGHTNING, tmp_path, "ranks", "", "2", **place, LOCAL_RANK=str(rank)) for rank in range(2)]
+    other = forks.start(LIGHTNING, tmp_path, "other", ranks[0].read_json(), "1")
+    other.read_json()
     for member in (ranks[0], other):
-        go_on(member)
-    (seen, weights, steps, rate), (its_seen, its_weights, its_steps, _) = told(ranks[0]), told(ranks[1])
-    others_seen, others_weights, others_steps, others_rate = told(other)
+        member.resume()
+    (seen, weights, steps, rate), (its_seen, its_weights, its_steps, _) = ranks[0].read_json(), ranks[1].read_json()
+    others_seen, others_weights, others_steps, others_rate = other.read_json()
     assert steps == its_steps and weights == its_weights, "one model on both"
     assert not set(seen[16:48]) & set(its_seen[16:48]), "they divide the member's part"
     assert not set(others_seen[16:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
@@ -541,14 +487,13 @@ runpy.run_path(sys.argv.pop(1), {"print": say}, "__main__")
 """
 
 
-def invited(member: subprocess.Popen[str]) -> list[str]:
+def invited(member: Process) -> list[str]:
     """The words with which another one joins this member of the example."""
-    assert member.stdout is not None
     line = next(line for line in member.stdout if line.startswith("python examples/language_model.py THEIR-TEXT"))
     return line.split()[3:]
 
 
-def test_the_example_with_a_language_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_example_with_a_language_model(forks: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two members run it as its first lines say, each on a text of its own."""
     monkeypatch.setattr(sys, "path", PACKAGES)
     transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
@@ -563,14 +508,14 @@ def test_the_example_with_a_language_model(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "mine.txt").write_text("abcdefgh" * 800)
     (tmp_path / "theirs.txt").write_text("hgfedcba" * 800)
     example = str(CHECKOUT / "examples" / "language_model.py")
-    wishes = "--model", "model", "--steps", "60"
-    first = started(EXAMPLE, tmp_path, example, "mine.txt", *wishes, OMP_NUM_THREADS="1")
-    other = started(EXAMPLE, tmp_path, example, "theirs.txt", *invited(first), *wishes, OMP_NUM_THREADS="1")
+    options = "--model", "model", "--steps", "60"
+    first = forks.start(EXAMPLE, tmp_path, example, "mine.txt", *options)
+    other = forks.start(EXAMPLE, tmp_path, example, "theirs.txt", *invited(first), *options)
     invited(other)
-    go_on(first)
-    go_on(other)
+    first.resume()
+    other.resume()
     for member, text in (other, "theirs.txt"), (first, "mine.txt"):
-        told = member.communicate(timeout=200)[0].splitlines()[-1]
+        told = member.stdout.read().splitlines()[-1]
         assert told.startswith(f"loss on the end of {text}: "), told
         before, after = (float(word) for word in told.replace(",", "").split() if word[0].isdigit())
         assert after < before

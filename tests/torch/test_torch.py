@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import itertools
-import os
 import socket
-import subprocess
-import sys
 import threading
 import time
 import warnings
@@ -24,8 +21,9 @@ from gossip.loop.mirror import Mirror  # noqa: E402
 from gossip.net.tickets import parse_ticket  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
+from tests.torch.fork_server import ForkServer  # noqa: E402
 
-pytestmark = pytest.mark.slow  # also the quick ones: together they take minutes
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
 
 def model_of(seed: int) -> Any:
@@ -144,7 +142,7 @@ def test_where_running_variances_are() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_an_old_change_leaves_a_running_variance_above_zero(dtype: Any) -> None:
-    """With unlike data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
+    """With non-IID data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).numbers, 512)
     mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
@@ -168,7 +166,7 @@ def test_small_tensors_share_a_piece() -> None:
     assert torch.allclose(found[300_204:], torch.arange(300_204.0, numbers.size), rtol=0.01)
 
 
-def test_the_sampler_deals_out_every_sample_once() -> None:
+def test_the_sampler_assigns_every_sample_once() -> None:
     keys = [bytes([number]) * 32 for number in range(3)]
     parts = [list(swarms.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
     assert sorted(index for part in parts for index in part) == list(range(1_000))
@@ -188,7 +186,7 @@ def test_the_sampler_goes_on_within_an_epoch() -> None:
     assert len(list(after)) < 1_000, "the next epoch is shared with the newcomer"
 
 
-def test_data_without_a_length_cannot_be_dealt_out() -> None:
+def test_data_without_a_length_cannot_be_sharded() -> None:
     with pytest.raises(GossipError, match="no length"):
         swarms.sampler.SwarmSampler(iter([]), lambda: b"", list)  # type: ignore[arg-type]
 
@@ -374,21 +372,14 @@ distributed.destroy_process_group()
 """
 
 
-def test_two_ranks_are_one_member(tmp_path: Path) -> None:
+def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """DistributedDataParallel inside a machine, the swarm between machines: all end with one model."""
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
-    swarm = swarms.join(model, optimizer, steps=4_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
-    own = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2", "OMP_NUM_THREADS": "1"}
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, "-c", RANK, swarm.ticket, str(tmp_path / "b")],
-            env=os.environ | own | {"RANK": str(rank)},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for rank in range(2)
-    ]
+    forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
+    swarm = swarms.join(model, optimizer, steps=2_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+    own = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **own, RANK=rank) for rank in "01"]
     with swarm:
         while not swarm.is_over:
             x = torch.rand(16, 2)
@@ -396,7 +387,7 @@ def test_two_ranks_are_one_member(tmp_path: Path) -> None:
             optimizer.step()
             optimizer.zero_grad()
             time.sleep(0.002 if swarm.members == 2 else 0.02)
-    lines = sorted(rank.communicate(timeout=60)[0].strip() for rank in ranks)
+    lines = sorted(rank.stdout.read().strip() for rank in ranks)
     assert [line[0] for line in lines] == ["0", "1"]
     assert (tmp_path / "b.pt.member").exists(), "the second rank knows no keys, and leaves the first one's file alone"
     first, second = ([float(value) for value in line.split()[1:]] for line in lines)
@@ -508,8 +499,8 @@ def test_a_notebooks_cell_that_runs_again(tmp_path: Path) -> None:
             assert swarm.key == key and swarm._loop.steps == 30, "the same member"
             assert (swarm.progress > 0) == (again is model), "a new model alone begins at the beginning"
             other = model_of(3)
-            with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as guest:
-                assert guest.members == 2, "the ticket is still good"
+            with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:
+                assert newcomer.members == 2, "the ticket is still good"
                 assert torch.allclose(other[0].weight, again[0].weight, atol=0.05)
     with pytest.raises(GossipError, match="a: holds a run that is over, or of another model or swarm"):
         join(torch.nn.Linear(2, 3), tmp_path / "a", steps=100_000)

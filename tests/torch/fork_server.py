@@ -1,0 +1,109 @@
+"""Runs scripts in processes of their own, each a fork of one that has imported PyTorch and the trainers already.
+
+Those imports take longer than a test's training. The tests' own process cannot be forked instead: it has threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import itertools
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+CHECKOUT = Path(__file__).parents[2]
+# Without a checkout's folder datasets/, which would be taken for Hugging Face's package.
+PACKAGES = [place for place in sys.path if not (Path(place) / "datasets" / "mnist.toml").exists()]
+PRELOADED = ("gossip.torch.hooks", "torch._dynamo", "transformers.trainer", "peft", "lightning")
+
+
+class Process:
+    """The standard input and output of a script that runs."""
+
+    def __init__(self, stdin: int, stdout: int) -> None:
+        self.stdin, self.stdout = os.fdopen(stdin, "w", buffering=1), os.fdopen(stdout)
+
+    def read_json(self) -> Any:
+        """The next list or string that it prints in JSON, among what its trainer prints."""
+        for line in self.stdout:
+            if line.startswith(("[", '"')):
+                return json.loads(line)
+        raise AssertionError("the script has ended; see its standard error")
+
+    def resume(self) -> None:
+        """Send the line that it waits for."""
+        self.stdin.write("\n")
+
+
+class ForkServer:
+    def __init__(self, folder: Path) -> None:
+        """folder: an empty one."""
+        (folder / "gossip").symlink_to(CHECKOUT / "gossip")
+        self._processes: list[Process] = []
+        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            self._server = subprocess.Popen(
+                [sys.executable, __file__, str(theirs.fileno()), str(folder), *PACKAGES],
+                cwd=folder,
+                env=os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+                pass_fds=[theirs.fileno()],
+                process_group=0,
+            )
+
+    def start(self, script: str, folder: Path, *arguments: str, **environment: str) -> Process:
+        """Like `python -c script arguments` in this folder."""
+        (its_stdin, stdin), (stdout, its_stdout) = os.pipe(), os.pipe()
+        request = json.dumps([script, str(folder), arguments, environment]).encode()
+        socket.send_fds(self._socket, [request], [its_stdin, its_stdout])
+        os.close(its_stdin)
+        os.close(its_stdout)
+        self._processes.append(Process(stdin, stdout))
+        return self._processes[-1]
+
+    def close(self) -> None:
+        """End the server, and the scripts that a failed test has left running."""
+        os.killpg(self._server.pid, signal.SIGKILL)
+        self._server.wait()
+        self._socket.close()
+        for process in self._processes:
+            process.stdin.close()
+            process.stdout.close()
+
+
+def _serve(requests: socket.socket) -> str:
+    """Fork for each request. Returns only in a fork, with the script that it is to run."""
+    for name in PRELOADED:
+        with contextlib.suppress(ModuleNotFoundError):  # the tests that need it are skipped
+            importlib.import_module(name)
+    gc.freeze()  # else each fork's collector copies all that was imported
+    for seed in itertools.count(1):
+        request, pipes, _, _ = socket.recv_fds(requests, 1 << 16, 2)
+        if not request:
+            break
+        is_fork = os.fork() == 0
+        for number, pipe in enumerate(pipes):
+            if is_fork:
+                os.dup2(pipe, number)
+            os.close(pipe)
+        if is_fork:
+            requests.close()
+            script, folder, arguments, environment = json.loads(request)
+            sys.stdin, sys.stdout = (os.fdopen(n, mode, buffering=1, closefd=False) for n, mode in enumerate("rw"))
+            os.chdir(folder)
+            os.environ.update(environment)
+            sys.argv[:] = ["-c", *arguments]
+            sys.modules["torch"].manual_seed(seed)  # members must not begin with the same model
+            return str(script)
+    sys.exit()
+
+
+if __name__ == "__main__":
+    sys.path[:] = sys.argv[2:]
+    exec(_serve(socket.socket(fileno=int(sys.argv[1]))), {"__name__": "__main__"})
