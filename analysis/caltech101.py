@@ -27,7 +27,7 @@ from typing import Any
 from lab import main_of
 
 import gossip
-from gossip.data.sources.preparing import Wishes
+from gossip.data.sources.preparing import ImageOptions
 from gossip.models.portable import read
 from gossip.runs.trained_model import model_file
 from gossip.spec.own_data import Prepared, like, preparation_of, suggested
@@ -37,8 +37,8 @@ TRAINED = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
 MODELS, SHARES = ("autograd", "modern", "retrained"), ("", "10%")
 
 
-def prepared(source: Path, wishes: Wishes) -> Prepared:
-    work = preparation_of(source, wishes=wishes)
+def prepared(source: Path, options: ImageOptions) -> Prepared:
+    work = preparation_of(source, options=options)
     return work.finished() or work.run()
 
 
@@ -51,7 +51,7 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
         layers = table["model"]["layers"][:-1]
         table["model"]["freeze"] = [f"{n}.*" for n, text in enumerate(layers) if text.split()[0] in TRAINED]
         return table
-    table = suggested(prepared(source, Wishes(size=(SIDE, SIDE))), "caltech101", NODES)
+    table = suggested(prepared(source, ImageOptions(size=(SIDE, SIDE))), "caltech101", NODES)
     if name == "autograd":
         table["model"] = {"preset": "autograd-convnet"}
         table["train"]["learning_rate"] = 0.003  # it has no normalisation: at 0.02 the loss overflows

@@ -28,7 +28,7 @@ from netlab import Machine, machines
 from gossip.data.chunks import MANIFEST, RECIPE, Chunk, Manifest, chunk_name, parse_manifest
 from gossip.data.recipes import read_recipe
 from gossip.data.sources.opening import open_source
-from gossip.data.sources.preparing import Wishes, plan, prepare, recipe_of
+from gossip.data.sources.preparing import ImageOptions, plan, prepare, recipe_of
 from gossip.observe import read_events
 from gossip.spec.experiment import recipe_to_toml
 
@@ -149,7 +149,7 @@ def kills(source: Path, count: int, seed: int = 1) -> dict[str, Any]:
 
 
 def _prepared(source: Path, folder: Path) -> Any:
-    recipe = prepare(plan(open_source(source), Wishes()), folder, "arrival")
+    recipe = prepare(plan(open_source(source), ImageOptions()), folder, "arrival")
     (folder / RECIPE).write_text(recipe_to_toml(recipe))
     return recipe
 
@@ -242,7 +242,7 @@ def _write_large(folder: Path, size: int) -> None:
     )
     content = msgspec.json.encode(manifest)
     (folder / MANIFEST).write_bytes(content)
-    (folder / RECIPE).write_text(recipe_to_toml(recipe_of(manifest, content, "large", Wishes())))
+    (folder / RECIPE).write_text(recipe_to_toml(recipe_of(manifest, content, "large", ImageOptions())))
 
 
 def _limited(words: list[str]) -> list[str]:

@@ -42,7 +42,7 @@ import numpy as np
 from PIL import Image
 
 from gossip.data.sources.opening import open_source
-from gossip.data.sources.preparing import Wishes, plan, prepare
+from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.data.sources.trees import is_picture, open_tree
 from gossip.util.limits import available_cores
 
@@ -70,7 +70,7 @@ def ours(source: Path) -> float:
     """Seconds of `prepare`, from the list of files to the manifest."""
     with tempfile.TemporaryDirectory() as folder:
         began = time.perf_counter()
-        prepare(plan(open_source(source), Wishes(size=(SIDE, SIDE))), Path(folder), "bench")
+        prepare(plan(open_source(source), ImageOptions(size=(SIDE, SIDE))), Path(folder), "bench")
         return time.perf_counter() - began
 
 

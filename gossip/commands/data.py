@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 if TYPE_CHECKING:
-    from gossip.data.sources.preparing import Report, Wishes
+    from gossip.data.sources.preparing import ImageOptions, Report
     from gossip.spec import Experiment
     from gossip.spec.own_data import Prepared
 
@@ -166,10 +166,10 @@ def prepare(
 
     Example: gossip data prepare ~/pictures --size 128 --out pictures-128
     """
-    from gossip.data.sources.preparing import Wishes
+    from gossip.data.sources.preparing import ImageOptions
     from gossip.observe import strict_json
 
-    found = prepared(source, label, Wishes(size, grey, fit, held_out, seed), out)
+    found = prepared(source, label, ImageOptions(size, grey, fit, held_out, seed), out)
     recipe = found.recipe
     for line in found.odd:
         click.echo(line)
@@ -205,14 +205,14 @@ def verify(folder: Path, as_json: bool) -> None:
     click.echo("every chunk is as it was")
 
 
-def prepared(source: Path, label: str = "", wishes: Wishes | None = None, out: Path | None = None) -> Prepared:
+def prepared(source: Path, label: str = "", wishes: ImageOptions | None = None, out: Path | None = None) -> Prepared:
     """The prepared data set of a source, made where there is none yet, with progress on standard error."""
-    from gossip.data.sources.preparing import Wishes
+    from gossip.data.sources.preparing import ImageOptions
     from gossip.spec.own_data import is_prepared, open_prepared, preparation_of
 
     if is_prepared(source):
         return open_prepared(source)
-    work = preparation_of(source, label, wishes or Wishes(), out)
+    work = preparation_of(source, label, wishes or ImageOptions(), out)
     if (found := work.finished()) is not None:
         return found
     forecast = f"{work.planned.samples:,} samples found; writing {work.planned.bytes / 1e6:,.0f} MB to {work.folder}"
@@ -226,7 +226,7 @@ def suggest_experiment(source: Path, nodes: int, label: str, init: str, changes:
 
     changes: for this run alone, as for `load`.
     """
-    from gossip.data.sources.preparing import Wishes
+    from gossip.data.sources.preparing import ImageOptions
     from gossip.models.portable import read
     from gossip.runs.trained_model import model_file
     from gossip.spec import from_table
@@ -234,7 +234,7 @@ def suggest_experiment(source: Path, nodes: int, label: str, init: str, changes:
     from gossip.spec.own_data import as_file, like, suggested
 
     model = model_file(init) if init else None
-    found = prepared(source, label, like(read(model)) if model else Wishes())
+    found = prepared(source, label, like(read(model)) if model else ImageOptions())
     for line in found.odd:
         click.echo(line)
     name = name_of(source.expanduser().resolve())

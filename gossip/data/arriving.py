@@ -1,4 +1,4 @@
-"""Samples that arrive while a node trains: as much of them in memory as there is room for, dealt out in batches.
+"""Samples that arrive while a node trains: as much of them in memory as there is room for, served in batches.
 
 The trainer waits neither for the disk nor for the network. It trains on a round of chunks, shuffled together, while the
 next ones are read into memory beside them. Where those are not there in time it repeats what it has (data echoing, Choi
@@ -20,7 +20,7 @@ from gossip.data.chunks import LABEL_BYTES, Manifest, checked_samples
 from gossip.errors import DataError
 
 # Chunks that are shuffled together, at least: each is a fair sample of the whole, so a few do. Of small ones it is as
-# many as hold so many samples, because a round begins with .1 ms of planning.
+# many as hold so many samples, because a round begins with 0.1 ms of planning.
 ROUND, ROUND_SAMPLES = 8, 2_048
 
 
@@ -74,8 +74,8 @@ class ArrivingData:
 class ChunkSampler:
     """Endless batches of the chunks that this node trains on: each once per epoch, as far as they have arrived.
 
-    `next_batch`, `state` and `restore` are the trainer's; `load` belongs to the thread that reads the disk; `deal` and
-    `arrived` may be called on any.
+    `next_batch`, `state` and `restore` are the trainer's; `load` belongs to the thread that reads the disk; `assign`
+    and `arrived` may be called on any.
     """
 
     def __init__(
@@ -206,7 +206,7 @@ class ChunkSampler:
 
     # -- Other threads -------------------------------------------------------------------------------
 
-    def deal(self, chunks: Iterable[int]) -> None:
+    def assign(self, chunks: Iterable[int]) -> None:
         """Train on these chunks from the next round on."""
         with self._lock:
             self._mine = sorted(chunks)

@@ -72,11 +72,11 @@ class Partition:
         # numpy compute the same shards.
         rng = np.random.RandomState([seed, 0x73686172])
         if self.kind == "iid":
-            shard_of = _deal_iid(len(labels), shards, rng)
+            shard_of = _split_iid(len(labels), shards, rng)
         elif self.kind == "dirichlet":
-            shard_of = _deal_dirichlet(labels, class_count, shards, self.alpha, rng)
+            shard_of = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
         else:
-            shard_of = _deal_classes(labels, class_count, shards, self.classes_max, rng)
+            shard_of = _split_classes(labels, class_count, shards, self.classes_max, rng)
         return np.flatnonzero(shard_of == shard)
 
 
@@ -111,7 +111,7 @@ def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
     return int.from_bytes(digest[:8], "big") % shards
 
 
-def _deal_iid(samples: int, shards: int, rng: np.random.RandomState) -> NDArray[np.int64]:
+def _split_iid(samples: int, shards: int, rng: np.random.RandomState) -> NDArray[np.int64]:
     """The shard of every sample, int64[n], at random. Shard sizes differ by at most one."""
     import numpy as np
 
@@ -120,7 +120,7 @@ def _deal_iid(samples: int, shards: int, rng: np.random.RandomState) -> NDArray[
     return shard_of
 
 
-def _deal_dirichlet(
+def _split_dirichlet(
     labels: NDArray[np.uint16], class_count: int, shards: int, alpha: float, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
     """The shard of every sample, int64[n]. One shard after the other draws its class mix, and takes samples by it.
@@ -159,7 +159,7 @@ def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[n
     return shares / shares.sum()
 
 
-def _deal_classes(
+def _split_classes(
     labels: NDArray[np.uint16], class_count: int, shards: int, classes_max: int, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
     """The shard of every sample, int64[n]. The shards that hold a class split it equally.

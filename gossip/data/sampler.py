@@ -1,4 +1,4 @@
-"""Deals out one node's training samples in batches: every sample once per epoch, in a new random order each time.
+"""Serves one node's training samples in batches: every sample once per epoch, in a new random order each time.
 
 The order depends only on (seed, epoch), so a node resumes from two numbers: the epoch and the position in it.
 """
@@ -18,7 +18,7 @@ SAMPLES_MOST = 10_000_000  # of a data set: recipes.py
 class Sampler:
     """Endless batches over one shard. A batch may span the end of an epoch, or several epochs.
 
-    epoch: number of completed epochs. position: samples dealt out in the current one.
+    epoch: number of completed epochs. position: samples served in the current one.
     """
 
     def __init__(self, indices: NDArray[np.int64], batch: int, seed: int) -> None:

@@ -31,8 +31,8 @@ class ChunkWorkers:
     def submit(self, effect: ev.Effect) -> None:
         """Take an effect; its answer comes back through `deliver`."""
         match effect:
-            case chunks.DealChunks(dealt):
-                self._sampler.deal(dealt)
+            case chunks.DealChunks(assigned):
+                self._sampler.assign(assigned)
             case chunks.DownloadChunk(chunk):
                 threading.Thread(target=self._download, args=(chunk,), name="download", daemon=True).start()
             case chunks.ReadPiece(peer, number, chunk, offset):

@@ -94,7 +94,7 @@ class MainLoop:
         self._thanks = Keeper(addresses.folder, signer, time.monotonic())
 
     def run(self, each_round: Callable[[], None]) -> None:
-        """Take part until the node has left the swarm. each_round: called after whatever has come was dealt with."""
+        """Take part until the node has left the swarm. each_round: called after each batch of events is handled."""
         self.engine.start()
         while self.engine.finished is None:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):

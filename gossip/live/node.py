@@ -207,7 +207,7 @@ class _TrainingNode:
         self.observe(
             "prepared",
             {"parameters": model.dim, "train_samples": len(samples)}
-            | ({"are_divided": True} if self.data.chunks.sizes and self.data.chunks.are_dealt else {}),
+            | ({"are_divided": True} if self.data.chunks.sizes and self.data.chunks.are_divided else {}),
         )
         return model, trainer
 

@@ -35,7 +35,7 @@ from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_memory
 
 ADVISED = 0.01  # to be shared of one's own data: with one class each, 89 instead of 79 % (analysis/RESULTS.md)
-LOOKED_AT = 1_000  # files of a folder, to see whether it holds pictures
+SAMPLED = 1_000  # files of a folder, to see whether it holds pictures
 MEMORY_SHARE = 4  # of the free memory, a node's data set takes one part in so many
 
 
@@ -75,7 +75,7 @@ class ChunkedData:
         self.chunks = ChunkSettings(
             sizes=tuple(chunk.bytes for chunk in manifest.chunks),
             to_train_on=sum(train),
-            are_dealt=experiment.data.shards > 1,
+            are_divided=experiment.data.shards > 1,
             has_urls=files.have_urls,
             held=here,
             begun=files.begun(),
@@ -216,7 +216,7 @@ def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
     if recipe.files and all(_is_in(folder, recipe, file) for file in recipe.files):
         return
     entries = (name for _, _, files in os.walk(folder) for name in files)
-    if any(map(is_picture, islice(entries, LOOKED_AT))):
+    if any(map(is_picture, islice(entries, SAMPLED))):
         print(
             f"{data_dir}: these pictures are not used: all members train on the data with which the swarm began, "
             f"{recipe.name}",

@@ -1,4 +1,4 @@
-"""What the author of a training loop holds in hand: a model among its peers, whatever trains it."""
+"""The object that a user's training loop works with: a model among its peers, whatever trains it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from gossip.spec.experiment import from_table
 STATE_WITHIN_S = 600.0  # for the swarm's model to arrive
 SETTLE_S = 60.0  # for the final averaging
 MEAN_WITHIN_S = 30.0  # for others' models to arrive
-LAST_WORD_S = 1.0  # for the last steps to be counted
+LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a graphics card
 ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
@@ -222,7 +222,7 @@ class LoopMember:
     def _count_the_last_steps(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""
         if not self._node.has_ended.is_set():
-            self._loop.wait_until_counted(LAST_WORD_S)
+            self._loop.wait_until_counted(LAST_COUNT_S)
             self._node.recount()
 
     def _let_count(self) -> None:

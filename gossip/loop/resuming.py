@@ -26,8 +26,8 @@ from gossip.spec import Experiment
 def member_before(options: NodeOptions, experiment: Experiment) -> tuple[SavedMember, RunLock] | None:
     """The member of an unfinished run of this model, with the lock on its folder; None where a new run is to begin.
 
-    It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Looks into the
-    folder that the options name, or else into all of runs/. Raises GossipError.
+    It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Searches the
+    folder that the options name, or else all of runs/. Raises GossipError.
     """
     if options.fresh:
         return None

@@ -88,7 +88,7 @@ class Diagnosing(Protocol):
 
 @runtime_checkable
 class Layered(Protocol):
-    """A model that shows its layers, so that `gossip.training.health` can look at each."""
+    """A model that shows its layers, so that `gossip.training.health` can check each."""
 
     @property
     def classes(self) -> int: ...

@@ -196,7 +196,7 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         start, end = places[name]
         tensor[...] = np.frombuffer(content[start:end], "<f4").reshape(tensor.shape)
         if not np.isfinite(tensor).all():
-            raise SpecError(f"{path}: {name} is not finite: its training went wrong, or the file is damaged")
+            raise SpecError(f"{path}: {name} is not finite: its run diverged, or the file is damaged")
     if number > 1 and metadata.get("digest") != _digest(texts, tensors):
         raise SpecError(f"{path}: damaged, its contents do not match its digest; take another copy")
     spec = texts["spec"].encode()

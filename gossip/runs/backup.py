@@ -34,7 +34,7 @@ COMMAND_TIMEOUT_S = 600.0
 GIVING_UP_S = 0.5  # wait for a killed command to end
 HURRY_S = 4.0  # limit for the last backup once the node was told to stop, counted from then: a person is waiting
 HURRY_LEAST_S = 1.0  # the last backup has at least this long, however long the node took to save its own files
-LOOK_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
+POLL_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
 FOLDER = "backup"  # in the run's folder: holds the model file for a command
 WORDS_MAX = 300  # characters of a command's error that are reported
 
@@ -90,7 +90,7 @@ class Backup:
                 self._command.give_up()
                 self._thread.join(GIVING_UP_S)
                 return f"it was not done within {time.monotonic() - (began if asked is None else asked):.0f} s"
-            self._thread.join(min(left_s, LOOK_EVERY_S))
+            self._thread.join(min(left_s, POLL_EVERY_S))
         return ""
 
     def _post(self, path: Path) -> None:

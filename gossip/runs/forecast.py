@@ -1,4 +1,4 @@
-"""Foretells a run's end: when it comes, at which accuracy, and what it will have sent by then.
+"""Predicts a run's end: when it comes, at which accuracy, and what it will have sent by then.
 
 The learning rate follows the same curve in every run, and the share of wrong answers falls with it in much the same
 way. So the forecast is today's share of wrong answers times a factor for today's progress, as finished runs had it.

@@ -19,7 +19,7 @@ from gossip.runs.run_row import Row, read_row, time_of
 from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
-SILENT_S = 15.0  # a run whose last event is older has stopped without a word
+SILENT_S = 15.0  # a run whose last event is older has stopped without reporting it
 PREPARING_S = 900.0  # in which a run may get its data and tell nothing
 MARKS = "board.json"  # what people say of a run: tags, a note
 EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]

@@ -1,6 +1,6 @@
 """What a model gets wrong on held-out samples: which classes it confuses, and the mistakes that it is surest of.
 
-Those are worth a look. Often the label is wrong, or the sample shows what the model lacks.
+Those are worth inspecting. Often the label is wrong, or the sample shows what the model lacks.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class _TrainingClock:
     def seconds_at(self, event: Event) -> float | None:
         """At this event, the next one of the run; None before the first node trains."""
         node, name, at = event["node"], event["event"], event["t"]
-        if name == "started" and node in self._running:  # its last process died without a word
+        if name == "started" and node in self._running:  # its last process died without reporting it
             self._running.discard(node)
             self._ended_at = self._latest_at
         self._latest_at = at

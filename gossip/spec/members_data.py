@@ -27,7 +27,7 @@ from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.features import is_word, source_of
 from gossip.data.sources.from_frame import from_frame, is_frame
 from gossip.data.sources.opening import open_source, stamp
-from gossip.data.sources.preparing import DEFAULTS, Report, Wishes
+from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
 from gossip.data.sources.source import Pixels, Reader, Source, in_order
 from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError, cause
@@ -49,7 +49,7 @@ Ask = Callable[[str, str, Sequence[str]], str]
 
 
 def _quiet(done: int, total: int) -> None:
-    """Progress that nobody looks at."""
+    """A progress callback that does nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,11 +154,11 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
             "columns unlike the swarm's; in another unit, or in other words?", *_strange(rows, recipe.columns)
         )
     height, width, channels = recipe.shape
-    wishes = Wishes((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
+    options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
     brought = Source(items, reader, source.odd, recipe.columns or (), source.label)
     name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
-    return _prepared(own, Preparation(brought, name, told, wishes, classes=recipe.classes))
+    return _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
 
 
 def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:

@@ -20,7 +20,7 @@ from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, is_frame
 from gossip.data.sources.opening import open_source, stamp
-from gossip.data.sources.preparing import DEFAULTS, Plan, Report, Wishes, plan, prepare
+from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
 from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
 from gossip.errors import DataError, cause
@@ -38,7 +38,7 @@ PICTURES_PER_NODE_LEAST, PICTURES_LEAST_OF_MANY = 10_000, 100_000
 EPOCHS = 40
 BATCH, BATCH_OF_FEW = 32, 16  # the latter for sets that are seen more than EPOCHS times
 SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
-SIDE_LEAST = 9  # smaller ones cannot be halved twice and then be looked at 3 by 3
+SIDE_LEAST = 9  # smaller ones cannot be halved twice and then take a 3 by 3 convolution
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ def open_prepared(folder: Path) -> Prepared:
 
 
 class Preparation:
-    """The way from somebody's data to a prepared set: look at `planned`, then `run`.
+    """The way from somebody's data to a prepared set: inspect `planned`, then `run`.
 
     folder: where to write; None for the cache, under a name that changes with the data.
     """
@@ -82,13 +82,13 @@ class Preparation:
         source: Source,
         name: str,
         mark: bytes,
-        wishes: Wishes = DEFAULTS,
+        options: ImageOptions = DEFAULTS,
         folder: Path | None = None,
         classes: Sequence[str] = (),
     ) -> None:
         """mark: differs where the data do. classes: as for `plan`."""
-        self.planned: Plan = plan(source, wishes, classes)
-        told = msgspec.json.encode((mark.hex(), self.planned.shape, wishes))
+        self.planned: Plan = plan(source, options, classes)
+        told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None
@@ -112,10 +112,12 @@ class Preparation:
         return open_prepared(self.folder)
 
 
-def preparation_of(path: Path, label: str = "", wishes: Wishes = DEFAULTS, folder: Path | None = None) -> Preparation:
+def preparation_of(
+    path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None
+) -> Preparation:
     """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises DataError."""
     path = path.expanduser()
-    return Preparation(open_source(path, label), name_of(path.resolve()), stamp(path) + label.encode(), wishes, folder)
+    return Preparation(open_source(path, label), name_of(path.resolve()), stamp(path) + label.encode(), options, folder)
 
 
 def experiment_for(
@@ -141,9 +143,9 @@ def experiment_for(
     return from_table(suggested(data, name, nodes), changes, name)
 
 
-def like(model: PortableModel) -> Wishes:
+def like(model: PortableModel) -> ImageOptions:
     """Images as a trained model wants them."""
-    return Wishes(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
+    return ImageOptions(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
 
 
 def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = None) -> dict[str, Any]:

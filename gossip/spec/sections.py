@@ -95,8 +95,8 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         tuple[str, ...], Meta(max_length=8, description=f"{AUGMENT_EXPECTED}; [] for images as they are")
     ] = ()
     # Nodes that begin at the full learning rate drift apart in their first steps, and need the rest of the run to agree
-    # again. This warm-up gains .4 to .7 point of accuracy for gossip and for local SGD, and .2 for all-reduce, whose
-    # models cannot drift apart. Runs that are five times as long gain .1 to .2 point.
+    # again. This warm-up gains 0.4 to 0.7 point of accuracy for gossip and for local SGD, and 0.2 for all-reduce, whose
+    # models cannot drift apart. Runs that are five times as long gain 0.1 to 0.2 point.
     warmup: Annotated[float, Meta(ge=0, lt=1, description="the share of the run, 0 to below 1")] = 0.2
 
     @property
@@ -149,7 +149,8 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def bits(self) -> int:
         """Bits sent per parameter.
 
-        "auto" is 4: at equal traffic, 3 bits lose .1 to .2 point of accuracy against 4, and 8 bits cost twice as much.
+        "auto" is 4: at equal traffic, 3 bits lose 0.1 to 0.2 point of accuracy against 4, and 8 bits cost twice as
+        much.
         """
         return 4 if self.method == "auto" else int(self.method[0])
 

@@ -24,7 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from gossip.errors import MissingExtraError, SpecError
 from gossip.torch.joining import AmongRanks, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
-from gossip.torch.sharding import deal_out, loaders_in
+from gossip.torch.sharding import loaders_in, shard_loader
 from gossip.torch.swarm import Swarm
 
 
@@ -55,7 +55,7 @@ class _Membership:
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
         self.swarm = swarm
-        self._undo = [deal_out(loader, swarm.sampler) for loader in loaders]
+        self._undo = [shard_loader(loader, swarm.sampler) for loader in loaders]
 
     def show_mean(self) -> None:
         """The model holds the members' mean until `train_on`, for what the trainer evaluates and saves meanwhile."""
@@ -81,7 +81,7 @@ class _Membership:
         return {"swarm/members": float(self.swarm.members), "swarm/progress": self.swarm.progress, **loss}
 
     def leave(self, error: type[BaseException] | None = None) -> None:
-        """error: what has ended the training, or would have the model stay as it is; else it gets the swarm's."""
+        """error: what has ended the loop, or would have the model stay as it is; else it gets the swarm's."""
         with self._lock:  # to the end: who joins again has to wait until this member has left
             self.train_on()
             while self._undo:
@@ -114,7 +114,7 @@ def trainer_callback(
             return self._membership.swarm
 
         def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-            self._leave(KeyboardInterrupt)  # the loop before this one ended without a word
+            self._leave(KeyboardInterrupt)  # the loop before this one ended without telling its callbacks
             if getattr(args, "deepspeed", None):
                 raise SpecError("DeepSpeed spreads a model over processes, and a member of a swarm holds all of it")
             steps: dict[str, Any] = {} if ticket or "steps" in wishes else {"steps": state.max_steps}

@@ -1,4 +1,4 @@
-"""Notices that somebody else's training loop has ended without a word, as one that Ctrl-C or an error has left.
+"""Notices that somebody else's training loop has ended silently, as after Ctrl-C or an error.
 
 Hugging Face's Trainer tells its callbacks nothing then. A notebook's process lives on, and its member would too: the
 others would leave it a part of the data on which nobody trains.
@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-LOOK_S = 1.0
+POLL_EVERY_S = 1.0
 
 
 class LoopWatch:
@@ -27,7 +27,7 @@ class LoopWatch:
         self._stopped.set()
 
     def _watch(self, frame: FrameType, thread: int, on_end: Callable[[], None]) -> None:
-        while not self._stopped.wait(LOOK_S):
+        while not self._stopped.wait(POLL_EVERY_S):
             now = sys._current_frames().get(thread)
             while now is not None and now is not frame:
                 now = now.f_back

@@ -18,7 +18,7 @@ from gossip.mixing.second_moments import least
 from gossip.torch.tensors import Rows, Tensors
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
-LOOKED_AT = 1024  # numbers of each frozen parameter that the digest is made from
+SAMPLED = 1024  # numbers of each frozen parameter that the digest is made from
 NAMES_BYTES_MAX = 30_000  # a swarm's experiment is told in one message of 64 KiB
 
 
@@ -154,7 +154,7 @@ def _digest(frozen: Sequence[nn.Parameter]) -> str:
     with torch.no_grad():
         for each in frozen:
             numbers = each.detach().reshape(-1)
-            some = numbers[:: max(1, numbers.numel() // LOOKED_AT)][:LOOKED_AT].cpu()
+            some = numbers[:: max(1, numbers.numel() // SAMPLED)][:SAMPLED].cpu()
             kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
             found.update(f"{_shape(each)} ".encode() + kept.numpy().tobytes())
     return found.hexdigest()[:16]

@@ -118,7 +118,7 @@ class Ranks:
         return None if self._member is None else self._member.saved()
 
     def sampler(self, data: Sized) -> SwarmSampler:
-        """Deals out a dataset among the living members, and this member's part among its ranks."""
+        """Divides a dataset among the living members, and this member's part among its ranks."""
         return SwarmSampler(data, lambda: self._told.key, lambda: self._told.members, self._rank, self._ranks)
 
     def __enter__(self) -> Any:

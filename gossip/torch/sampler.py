@@ -1,4 +1,4 @@
-"""Deals the user's data out to the members of a swarm, by nothing but who is there."""
+"""Divides the user's data among the members of a swarm, using only the list of members."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.utils.data import Sampler
 from gossip.errors import SpecError
 from gossip.protocol.chunks.readers import Readers
 
-PARTS = 256  # the data is dealt in so many pieces
+PARTS = 256  # the data is divided into so many parts
 
 
 class SwarmSampler(Sampler[int]):
@@ -43,8 +43,8 @@ class SwarmSampler(Sampler[int]):
         self._order = ""  # what its order follows from
         self._taken = 0  # indices given in it
         self._goes_on = False  # the next epoch is the rest of this one
-        self._dealt_among: Sequence[bytes] | None = None  # members that `owns` knows
-        self._own: frozenset[int] = frozenset()  # this member's parts, as they were dealt among these
+        self._divided_among: Sequence[bytes] | None = None  # members that `owns` knows
+        self._own: frozenset[int] = frozenset()  # this member's parts, as they were divided among these
 
     def __len__(self) -> int:
         parts = self._parts if self._goes_on else self._mine()
@@ -74,8 +74,8 @@ class SwarmSampler(Sampler[int]):
     def owns(self, index: int) -> bool:
         """Whether a sample is this member's now. Not for a member's own ranks, which divide its part by its order."""
         members = self._members()
-        if members is not self._dealt_among:
-            self._dealt_among, self._own = members, frozenset(self._mine())
+        if members is not self._divided_among:
+            self._divided_among, self._own = members, frozenset(self._mine())
         return index % min(PARTS, self._count) in self._own
 
     def _mine(self) -> list[int]:

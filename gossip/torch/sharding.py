@@ -1,4 +1,4 @@
-"""Deals out the data of a trainer that makes its own DataLoader, such as Hugging Face's and Lightning's.
+"""Shards the data of a trainer that makes its own DataLoader, such as Hugging Face's and Lightning's.
 
 Such a trainer draws the same order on every machine (its seed is the same everywhere), and plans its epochs and its
 schedule by the loader's length. So the loader stays, and only its sampler leaves out what other members train on.
@@ -21,16 +21,16 @@ class MembersShare(Sampler[int]):
     The share changes as soon as members come or go. Where none of the indices belongs to this member, it takes all.
     """
 
-    def __init__(self, whole: Any, dealt: SwarmSampler) -> None:
+    def __init__(self, whole: Any, shard: SwarmSampler) -> None:
         self.whole = whole
-        self._dealt = dealt
+        self._shard = shard
         self._passes = 0
 
     def __len__(self) -> int:
         return len(self.whole)
 
     def __iter__(self) -> Iterator[int]:
-        wanted, given, owns = len(self), 0, self._dealt.owns
+        wanted, given, owns = len(self), 0, self._shard.owns
         while given < wanted:
             if hasattr(self.whole, "set_epoch"):  # by which it shuffles: else each pass would have the same order
                 self.whole.set_epoch(self._passes)
@@ -47,10 +47,10 @@ class MembersShare(Sampler[int]):
                 return
 
 
-def deal_out(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callable[[], None]:
+def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callable[[], None]:
     """Let this member's loader leave out what others train on. Returns what undoes it.
 
-    sampler: makes the swarm's sampler of a dataset. A loader that cannot be dealt out is left alone, with a warning.
+    sampler: makes the swarm's sampler of a dataset. A loader that cannot be sharded is left alone, with a warning.
     """
     batches: Any = getattr(loader, "batch_sampler", None)
     while hasattr(batches, "batch_sampler"):  # as Accelerate wraps it to divide batches among ranks

@@ -66,7 +66,7 @@ class Swarm(LoopMember):
         self._hook = after_steps(optimizer, self.step) if counts_steps else None
 
     def sampler(self, data: Sized) -> SwarmSampler:
-        """Deals out a dataset among the living members, for a DataLoader."""
+        """Divides a dataset among the living members, for a DataLoader."""
         return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
 
     def __exit__(

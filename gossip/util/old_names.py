@@ -287,6 +287,7 @@ FORMER_PACKAGES = tuple(
 
 # Classes and functions that were renamed as well: new module -> {old name: new name}.
 RENAMED = {
+    "gossip.torch.sharding": {"deal_out": "shard_loader"},
     "gossip.util.atomic_files": {"write_whole": "write_atomically"},
     "gossip.codec.offer": {"Request": "Offer", "encode_request": "encode_offer", "decode_request": "decode_offer"},
     "gossip.deploy.local": {"Child": "LocalNode"},

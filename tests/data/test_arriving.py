@@ -89,7 +89,7 @@ def test_it_begins_with_one_chunk_and_takes_the_others_as_they_come() -> None:
     data = ArrivingData(manifest_of(30, 1), (0.5,), 1e9)
     sampler = sampler_of(data, range(4, 5))
     assert set(seen(data, sampler, 50)) == {4}
-    sampler.deal(range(10))
+    sampler.assign(range(10))
     for number in range(5, 10):
         sampler.arrived(number)
     assert set(seen(data, sampler, 2 * 6 * ROWS // 100)) == {4, 5, 6, 7, 8, 9}

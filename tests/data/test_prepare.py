@@ -15,7 +15,7 @@ from gossip.data.recipes import Recipe
 from gossip.data.sources import preparing
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.opening import open_source
-from gossip.data.sources.preparing import Wishes, plan, prepare
+from gossip.data.sources.preparing import DEFAULTS, ImageOptions, plan, prepare
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
 
@@ -40,7 +40,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
-def prepared(source: Path, out: Path, wishes: Wishes = Wishes(size=(8, 8))) -> Recipe:  # noqa: B008 - it is frozen
+def prepared(source: Path, out: Path, wishes: ImageOptions = ImageOptions(size=(8, 8))) -> Recipe:  # noqa: B008 - it is frozen
     return prepare(plan(open_source(source), wishes), out, "test")
 
 
@@ -73,7 +73,7 @@ def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: in
         if calls == stop_at:
             raise KeyboardInterrupt
 
-    out, planned = tmp_path / "out", plan(open_source(pictures), Wishes(size=(8, 8)))
+    out, planned = tmp_path / "out", plan(open_source(pictures), ImageOptions(size=(8, 8)))
     with pytest.raises(KeyboardInterrupt):
         prepare(planned, out, "test", stop)
     assert not (out / MANIFEST).exists()
@@ -101,7 +101,7 @@ def test_what_is_odd_is_named_and_the_rest_goes_on(pictures: Path, tmp_path: Pat
     (pictures / "rare").mkdir()
     (pictures / "rare" / "1.png").write_bytes((pictures / "b" / "1.png").read_bytes())
     source = open_source(pictures)
-    recipe = prepare(plan(source, Wishes(size=(8, 8))), tmp_path / "out", "test")
+    recipe = prepare(plan(source, ImageOptions(size=(8, 8))), tmp_path / "out", "test")
     counts = source.odd.counts()
     assert counts["pictures that cannot be read, left out"] == 2
     assert counts["classes with hardly any samples, of which none is held out"] == 1
@@ -114,7 +114,7 @@ def test_more_than_256_classes(tmp_path: Path) -> None:
     labels = np.arange(3000) % 300
     images = (labels[:, None, None] * np.ones((8, 8)) % 256).astype(np.uint8)
     source = from_arrays([(images, labels, None)], "many")
-    recipe = prepare(plan(source, Wishes()), tmp_path / "out", "many")
+    recipe = prepare(plan(source, ImageOptions()), tmp_path / "out", "many")
     dataset = load_dataset(recipe, str(tmp_path / "out"))
     assert len(recipe.classes) == 300 and recipe.classes[299] == "299" and dataset.train_labels.max() == 299
     assert (dataset.train_images[:, 0, 0, 0] == dataset.train_labels % 256).all()
@@ -142,7 +142,7 @@ def test_a_folder_that_cannot_be_written(pictures: Path, tmp_path: Path) -> None
 def test_the_shape_follows_the_data(tmp_path: Path) -> None:
     """Small and alike: as they are; photos: a square; scans without colour: grey."""
 
-    def shape(size: tuple[int, int], colour: tuple[int, int, int], wishes: Wishes = Wishes()) -> tuple[int, ...]:  # noqa: B008
+    def shape(size: tuple[int, int], colour: tuple[int, int, int], wishes: ImageOptions = DEFAULTS) -> tuple[int, ...]:
         root = tmp_path / f"{size}{colour}"
         for number in range(12):
             stream = io.BytesIO()
@@ -154,7 +154,7 @@ def test_the_shape_follows_the_data(tmp_path: Path) -> None:
 
     assert shape((28, 20), (9, 9, 9)) == (20, 28, 1)
     assert shape((300, 200), (200, 9, 9)) == (64, 64, 3)
-    assert shape((300, 200), (200, 9, 9), Wishes(size=(24, 48), is_grey=True)) == (24, 48, 1)
+    assert shape((300, 200), (200, 9, 9), ImageOptions(size=(24, 48), is_grey=True)) == (24, 48, 1)
 
 
 def test_held_out_samples_keep_their_names(pictures: Path, tmp_path: Path) -> None:

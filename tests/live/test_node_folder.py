@@ -23,7 +23,7 @@ from gossip.spec import load
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 
 
-def test_who_looks_for_a_run_to_go_on_with_locks_none_that_does_not_fit(tmp_path: Path) -> None:
+def test_the_search_for_a_run_to_resume_locks_none_that_does_not_fit(tmp_path: Path) -> None:
     """Not even for a moment: somebody who names that folder just then would be told that it is taken."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "finished")
     write_swarm_file(run.path, SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, key="01" * 32))

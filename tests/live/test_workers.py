@@ -1,4 +1,4 @@
-"""The two threads: steps go on while others ask, failures come home, and closing ends both."""
+"""The two threads: steps go on while others ask, failures reach the main thread, and closing ends both."""
 
 from __future__ import annotations
 

@@ -215,7 +215,7 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
             member.step()
             time.sleep(0.005)
         made = weights.w[0]
-        for _ in range(more):  # of a loop that looks at the end of an epoch only
+        for _ in range(more):  # of a loop that checks at the end of an epoch only
             weights.w += 1.0
             member.step()
             time.sleep(0.2)
@@ -320,7 +320,7 @@ def test_one_that_is_far_behind_gets_the_swarms_model(tmp_path: Path) -> None:
 
 
 def test_a_newcomer_judges_the_model_by_its_own_loss(tmp_path: Path) -> None:
-    """It looks at it with samples of its own before it trains on it."""
+    """It evaluates it on samples of its own before it trains on it."""
     first = LoopMember(model(Weights(start=5.0)), options(tmp_path / "a"), 1_000, "numbers")
     own, seen = Weights(start=1.0), []
 
@@ -354,7 +354,7 @@ def test_another_model_is_named(tmp_path: Path) -> None:
         assert first.members == 1 and not first.is_over
 
 
-def test_invalid_numbers_stay_at_home(tmp_path: Path) -> None:
+def test_invalid_numbers_are_not_sent(tmp_path: Path) -> None:
     weights = Weights()
     with pytest.raises(GossipError, match=r"invalid numbers after \d+ steps"):  # noqa: SIM117 - the end counts too
         with LoopMember(model(weights), options(tmp_path / "a"), 10_000, "numbers") as member:
@@ -546,7 +546,7 @@ def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     loop.take_mean()
 
 
-def test_a_move_far_longer_than_those_of_other_peers_is_cut() -> None:
+def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
     def moved_by(peer: bytes, away: float) -> float:
         theirs = loop.x + np.float32(away)
         mixer, before = Mixer(theirs), loop.x.copy()

@@ -64,17 +64,17 @@ class Chunks(IdleWorkers):
 class Scene:
     """A swarm whose data is at an origin."""
 
-    def __init__(self, *, are_dealt: bool, seed: int = 3, has_urls: bool = True) -> None:
+    def __init__(self, *, are_divided: bool, seed: int = 3, has_urls: bool = True) -> None:
         self.swarm = SimSwarm(seed, network=NetworkModel(delay_s=0.02, upload_bytes_per_s=LINE_BYTES_PER_S))
         self.origin = Origin()
         self.workers: dict[str, Chunks] = {}
-        self._are_dealt, self._has_urls = are_dealt, has_urls
+        self._are_divided, self._has_urls = are_divided, has_urls
 
     def add(self, name: str, *, held: range = range(0), is_liar: bool = False, disk_bytes: float = math.inf) -> SimNode:
         self.swarm.chunks = ChunkSettings(
             sizes=(SIZE,) * COUNT,
             to_train_on=COUNT - HELD_OUT,
-            are_dealt=self._are_dealt,
+            are_divided=self._are_divided,
             has_urls=self._has_urls,
             held=held,
             disk_bytes=disk_bytes,
@@ -98,7 +98,7 @@ class Scene:
 
 def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that() -> None:
     """Each chunk is fetched by one of them, and the others get it from there."""
-    scene = Scene(are_dealt=False)
+    scene = Scene(are_divided=False)
     for number in range(6):
         scene.add(f"n{number}")
     scene.run(400.0, lambda: len(scene.origin.sent) == COUNT)
@@ -111,7 +111,7 @@ def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that
 
 def test_data_is_dealt_out_and_given_on_when_a_node_dies() -> None:
     """Every chunk has one living reader, also after a death, and a newcomer without a server gets its part."""
-    scene = Scene(are_dealt=True, has_urls=False)
+    scene = Scene(are_divided=True, has_urls=False)
     first = scene.add("n0", held=range(COUNT))
     for number in range(1, 5):
         scene.add(f"n{number}")
@@ -131,7 +131,7 @@ def test_data_is_dealt_out_and_given_on_when_a_node_dies() -> None:
 
 
 def test_who_gives_damaged_chunks_is_named_and_avoided() -> None:
-    scene = Scene(are_dealt=False, has_urls=False)
+    scene = Scene(are_divided=False, has_urls=False)
     scene.add("n0", held=range(COUNT))
     liar = scene.add("n1", held=range(COUNT), is_liar=True)
     victim = scene.add("n2")
@@ -142,7 +142,7 @@ def test_who_gives_damaged_chunks_is_named_and_avoided() -> None:
 
 def test_what_no_other_has_is_never_deleted() -> None:
     """Two disks that hold two thirds each: what both can hold is there, and nothing is thrown away for more."""
-    scene = Scene(are_dealt=True)
+    scene = Scene(are_divided=True)
     limit = int(COUNT * 2 / 3) * SIZE
     for number in range(2):
         scene.add(f"n{number}", disk_bytes=limit)
@@ -154,7 +154,7 @@ def test_what_no_other_has_is_never_deleted() -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_a_lossy_swarm_gets_everything(seed: int) -> None:
-    scene = Scene(are_dealt=False, seed=seed)
+    scene = Scene(are_divided=False, seed=seed)
     for number in range(5):
         scene.add(f"n{number}")
     scene.swarm.run(5.0)

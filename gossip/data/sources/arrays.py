@@ -28,7 +28,7 @@ from gossip.errors import DataError
 
 IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "pictures", "features", "inputs"}
 LABEL_WORDS = {"y", "label", "labels", "target", "targets", "class", "classes", "fine", "outputs"}
-LOOKED_AT = 100  # images
+SAMPLED = 100  # images
 LEVELS_MOST = 3 * 256  # of three colours, each normalised by itself
 UNZIPPED_BYTES = 1 << 26  # of any gzipped file; labels in order shrink to a thousandth
 IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
@@ -82,7 +82,7 @@ def _are_flat_images(rows: NDArray[Any]) -> bool:
     """
     if not fills_image(rows.shape[1]):
         return False
-    some = rows[:: max(1, len(rows) // LOOKED_AT)]
+    some = rows[:: max(1, len(rows) // SAMPLED)]
     return bool(some.min(initial=0) >= 0) or len(np.unique(some)) <= LEVELS_MOST
 
 

@@ -24,7 +24,7 @@ PART_WORDS = ("split", "set", "subset", "partition", "fold", "usage")
 UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in small letters
 FOUND_LEAST = 0.5  # of a column's cells must name pictures, or of the pictures be named, or it is no column of files
 FILE_WORDS = {"file", "filename", "image", "img", "picture", "pic", "photo", "scan", "path"}
-LOOKED_AT = 1_000  # rows, to see whether they name pictures
+SAMPLED = 1_000  # rows, to see whether they name pictures
 SOME = 10  # pictures: the numbers of a few files may be in any column
 
 
@@ -51,7 +51,7 @@ def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bo
     """
     files = _Names(pictures) if pictures else None
     for cells in zip(*rows, strict=True) if files else ():
-        different = {*cells[:LOOKED_AT]}
+        different = {*cells[:SAMPLED]}
         found = {cell for cell in different if files and files.find(cell)}
         speaks = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
         if len(found) > FOUND_LEAST * len(different) and (speaks or not all(map(str.isdecimal, found))):

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 
 from gossip.data.sources.arrays import from_cifar, from_idx, from_npz
 from gossip.data.sources.from_names import label_by_folder, label_by_only_folder, label_by_own_name
-from gossip.data.sources.from_table import LOOKED_AT, label_by_table, label_by_tables, names_pictures, tidy
+from gossip.data.sources.from_table import SAMPLED, label_by_table, label_by_tables, names_pictures, tidy
 from gossip.data.sources.numbers import from_columns, from_number_table
 from gossip.data.sources.parts import are_numbered_parts
 from gossip.data.sources.quick_table import BYTES_LEAST, read_columns
@@ -47,7 +47,7 @@ NAMED_WITHIN = 20  # rows in which a table of pictures names one
 HEAD_BYTES = 1 << 16  # of a table, in which it does
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
 AROUND_MOST = 20_000  # files around any other table, among which the pictures may be that it names without ".jpg"
-TABLES_MOST = 50  # that are looked into, in a folder
+TABLES_MOST = 50  # that are opened, in a folder
 SHOWN = 3
 READING = b"3"  # changes when the same data are read otherwise, so that what was prepared before is not used
 
@@ -119,7 +119,7 @@ def _from_table(path: Path, label: str) -> Source:
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
     if len(data) >= BYTES_LEAST and (quick := read_columns(data)):
         heads, columns = quick
-        words = [[head, *each[:LOOKED_AT]] for head, each in zip(heads, columns, strict=True) if isinstance(each, list)]
+        words = [[head, *each[:SAMPLED]] for head, each in zip(heads, columns, strict=True) if isinstance(each, list)]
         if not _name_pictures([*zip(*words, strict=True)], pictures):
             del data, quick, words  # for the memory
             return from_columns(heads, columns, path.name, odd, label)

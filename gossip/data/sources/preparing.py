@@ -1,6 +1,6 @@
 """Turns a source into a prepared data set (`chunks.py`): decoded, in one size, shuffled once, in chunks.
 
-The same source and the same wishes give the same files, byte for byte. A process that is killed leaves finished chunks
+The same source and the same options give the same files, byte for byte. A process that is killed leaves finished chunks
 and a journal, from which the next one goes on.
 """
 
@@ -46,7 +46,7 @@ from gossip.util.text import parse_json
 # Small enough to begin with soon, and so many that dozens of nodes can divide them; no larger than comes in seconds.
 CHUNK_BYTES, CHUNKS = 4 << 20, 64
 JOURNAL = "unfinished.jsonl"
-LOOKED_AT = 200  # items whose size is looked up before one is chosen for all
+SAMPLED = 200  # items whose size is looked up before one is chosen for all
 SIDE, SIDE_OF_MANY, MANY = 64, 32, 20_000  # pixels; and from how many items on a smaller image must do
 HELD_OUT, HELD_OUT_OF_MANY, HELD_OUT_MAX = 0.2, 0.1, 10_000
 HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
@@ -60,8 +60,8 @@ Lot = tuple[bytes, dict[int, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
-    """What somebody wants of the images; the defaults follow the data. size: height, width."""
+class ImageOptions:
+    """How images are prepared; the defaults follow the data. size: height, width."""
 
     size: tuple[int, int] | None = None
     is_grey: bool | None = None
@@ -71,7 +71,8 @@ class Wishes:
     normalisation: tuple[tuple[float, ...], tuple[float, ...]] | None = None  # mean and std; None: as measured
 
 
-DEFAULTS = Wishes()
+DEFAULTS = ImageOptions()
+Wishes = ImageOptions  # its name up to version 0.3.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -79,7 +80,7 @@ class Plan:
     """What `prepare` will do. lots: the part and the items of each chunk."""
 
     source: Source
-    wishes: Wishes
+    options: ImageOptions
     shape: Shape
     classes: tuple[str, ...]
     lots: Sequence[tuple[Part, Sequence[int]]]
@@ -98,18 +99,18 @@ class Plan:
         began, numbers = time.monotonic(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
         for number in numbers:
             with contextlib.suppress(DataError):
-                self.source.reader.pixels(number, self.shape, self.wishes.fit)
+                self.source.reader.pixels(number, self.shape, self.options.fit)
         return (time.monotonic() - began) / len(numbers) * self.samples / available_cores()
 
 
-def plan(source: Source, wishes: Wishes, classes: Sequence[str] = ()) -> Plan:
+def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> Plan:
     """Choose a shape for all, divide the items into parts, and shuffle them. Raises DataError.
 
     classes: that others have too, the source's among them; then a few items are enough.
     """
-    shape = _shape(source, wishes)
-    held_out = _held_out_by_name(source) if classes else _held_out(source, wishes)
-    order = np.random.RandomState(wishes.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
+    shape = _shape(source, options)
+    held_out = _held_out_by_name(source) if classes else _held_out(source, options)
+    order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
     parts: dict[Part, list[int]] = {
         "test": [number for number in order.tolist() if number in held_out],
         "train": [number for number in order.tolist() if number not in held_out],
@@ -119,7 +120,7 @@ def plan(source: Source, wishes: Wishes, classes: Sequence[str] = ()) -> Plan:
         raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
     size = max(1, min(CHUNK_BYTES // (prod(shape) + LABEL_BYTES), -(-len(parts["train"]) // CHUNKS)))
     lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
-    return Plan(source, wishes, shape, tuple(classes) or source.classes, lots)
+    return Plan(source, options, shape, tuple(classes) or source.classes, lots)
 
 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
@@ -161,23 +162,23 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         journal.remove()
         for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
             half_written.unlink()
-    return recipe_of(manifest, content, name, planned.wishes)
+    return recipe_of(manifest, content, name, planned.options)
 
 
-def recipe_of(manifest: Manifest, content: bytes, name: str, wishes: Wishes) -> Recipe:
+def recipe_of(manifest: Manifest, content: bytes, name: str, options: ImageOptions) -> Recipe:
     """The recipe of a prepared data set. content: its manifest's."""
-    mean, std = wishes.normalisation or (manifest.mean, manifest.std)
+    mean, std = options.normalisation or (manifest.mean, manifest.std)
     listed = RecipeFile(role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
     return Recipe(
         name=name,
-        format="cropped-chunks" if wishes.fit == "crop" else "chunks",
+        format="cropped-chunks" if options.fit == "crop" else "chunks",
         shape=manifest.shape,
         classes=manifest.classes,
         mean=mean,
         std=std,
         train_samples=manifest.samples("train"),
         test_samples=manifest.samples("test"),
-        seed=wishes.seed,
+        seed=options.seed,
         files=(listed,),
     )
 
@@ -185,21 +186,21 @@ def recipe_of(manifest: Manifest, content: bytes, name: str, wishes: Wishes) -> 
 # -- Before the work -------------------------------------------------------------------------------------------------
 
 
-def _shape(source: Source, wishes: Wishes) -> Shape:
+def _shape(source: Source, options: ImageOptions) -> Shape:
     """One for all: their own where they are small and alike, else a square that a CPU can train on."""
     count = len(source.items)
-    numbers, shapes = range(0, count, max(1, count // LOOKED_AT)), []
+    numbers, shapes = range(0, count, max(1, count // SAMPLED)), []
     for number in numbers:
         with contextlib.suppress(DataError):  # named later
             shapes.append(source.reader.shape(number))
     if not shapes:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
-    channels = {True: 1, False: 3}.get(wishes.is_grey) if wishes.is_grey is not None else 0
+    channels = {True: 1, False: 3}.get(options.is_grey) if options.is_grey is not None else 0
     channels = channels or max(shape[2] for shape in shapes)
-    if channels == 3 and wishes.is_grey is None and not source.columns and _are_grey(source, numbers):
+    if channels == 3 and options.is_grey is None and not source.columns and _are_grey(source, numbers):
         channels = 1
-    if wishes.size is not None:
-        return *wishes.size, channels
+    if options.size is not None:
+        return *options.size, channels
     if source.columns or (len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE):
         return *shapes[0][:2], channels
     shorter = sorted(min(shape[:2]) for shape in shapes)[len(shapes) // 2]
@@ -217,15 +218,15 @@ def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
     return True
 
 
-def _held_out(source: Source, wishes: Wishes) -> set[int]:
+def _held_out(source: Source, options: ImageOptions) -> set[int]:
     """The numbers of the items to test with: what the source says, else the same share of each class, by chance."""
     said = {number for number, item in enumerate(source.items) if item.is_held_out}
-    if said and len(said) < len(source.items) and wishes.held_out is None:
+    if said and len(said) < len(source.items) and options.held_out is None:
         return said
     count = len(source.items)
-    share = wishes.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
+    share = options.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
     by_class: dict[str, list[int]] = {}
-    for number in np.random.RandomState([wishes.seed, 1]).permutation(count).tolist():
+    for number in np.random.RandomState([options.seed, 1]).permutation(count).tolist():
         by_class.setdefault(source.items[number].label, []).append(number)
     few = [f"{label} ({len(numbers)})" for label, numbers in by_class.items() if len(numbers) < HELD_OUT_FROM]
     source.odd.add("classes with hardly any samples, of which none is held out", *few)
@@ -267,7 +268,7 @@ def _refuse_full_disk(planned: Plan, folder: Path) -> None:
 
 def _fingerprint(planned: Plan) -> str:
     """Of all that decides the files' content, but for the pictures themselves."""
-    told = (planned.source.items, planned.shape, planned.wishes.fit, [part for part, _ in planned.lots])
+    told = (planned.source.items, planned.shape, planned.options.fit, [part for part, _ in planned.lots])
     return hashlib.sha256(msgspec.json.encode((told, planned.lots))).hexdigest()
 
 
@@ -289,7 +290,7 @@ def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) ->
 
     def pixels(number: int) -> NDArray[np.uint8] | str:
         try:
-            return planned.source.reader.pixels(number, planned.shape, planned.wishes.fit)
+            return planned.source.reader.pixels(number, planned.shape, planned.options.fit)
         except DataError as error:
             return str(error)
 

@@ -23,7 +23,7 @@ def fills_image(columns: int) -> bool:
 def images_of(features: Iterable[tuple[str, NDArray[np.float64]]]) -> tuple[tuple[Column, ...], NDArray[np.uint8]]:
     """(the columns with their scales, the images of the rows): see `scaled`.
 
-    features: name, and a number for each row, NaN where it is missing. One after the other is looked at, so they need
+    features: name, and a number for each row, NaN where it is missing. They are read one after the other, so they need
     not all be in memory.
     """
     columns, pixels = [], []

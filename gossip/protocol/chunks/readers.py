@@ -1,4 +1,4 @@
-"""Deals the chunks of a data set out among the living members: each chunk has one reader, and nobody assigns it.
+"""Divides the chunks of a data set among the living members: each chunk has one reader, and nobody assigns it.
 
 Weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights: Schindelhauer and Schomaker 2005). For each
 chunk every member draws a waiting time from its key, exponentially distributed with its weight as the rate, and the
@@ -31,23 +31,23 @@ def speed_to_tell(told: int, samples_per_s: float) -> int:
     return told if told and abs(exact - told) <= SPEED_KEPT else round(exact)
 
 
-class Dealing:
+class ChunkAssignment:
     """This node's part of the data.
 
     own: chunks whose reader it is. wanted: chunks that it needs: those it trains on, and all held-out ones.
     """
 
-    def __init__(self, membership: Membership, count: int, to_train_on: int, are_dealt: bool) -> None:
-        """count: of all chunks. to_train_on: so many of them, the first. are_dealt: else every node trains on all."""
+    def __init__(self, membership: Membership, count: int, to_train_on: int, are_divided: bool) -> None:
+        """count: of all chunks. to_train_on: so many of them, the first. are_divided: else every node trains on all."""
         self.own = self.wanted = 0
         self._membership = membership
         self._count = count
         self._to_train_on = to_train_on
-        self._are_dealt = are_dealt
+        self._are_divided = are_divided
         self._readers = Readers(count)
 
     def update(self) -> list[Effect]:
-        """Tell our speed, and deal anew if anything has changed."""
+        """Report our speed, and assign the chunks again if anything has changed."""
         status, key = self._membership.status, self._membership.key
         speed = speed_to_tell(status.speed, status.samples_per_s) if status.samples_per_s else status.speed
         if speed != status.speed:
@@ -59,7 +59,7 @@ class Dealing:
             return []
         self.own = set_of(self._readers.read_by(key, range(self._count)))
         to_train_on = range(self._to_train_on)
-        mine = self._readers.read_by(key, to_train_on) if self._are_dealt else to_train_on
+        mine = self._readers.read_by(key, to_train_on) if self._are_divided else to_train_on
         held_out = (1 << self._count) - (1 << self._to_train_on)
         before, self.wanted = self.wanted, set_of(mine) | held_out
         if before == self.wanted:
@@ -71,8 +71,11 @@ class Dealing:
         return self._readers.reader_of(chunk)
 
     def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
-        """Members that should have a chunk, by the way chunks are dealt; b"" for nobody."""
+        """Members that should have a chunk, according to the assignment; b"" for nobody."""
         return self._readers.reader_of(chunk), self._readers.before(chunk, self._membership.key)
+
+
+Dealing = ChunkAssignment  # its name up to version 0.3.0
 
 
 class Readers:

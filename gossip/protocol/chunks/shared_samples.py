@@ -1,6 +1,6 @@
-"""Spreads the samples that members share on purpose, in swarms where everybody else's data stay at home.
+"""Spreads the samples that members share on purpose, in swarms where all other data stay on their owners' machines.
 
-A few samples of each class for everybody are the best remedy where members hold unlike data (Zhao et al., "Federated
+A few samples of each class for everybody are the best remedy where members hold non-IID data (Zhao et al., "Federated
 Learning with Non-IID Data", 2018, arXiv:1806.00582). What a member shares is one parcel, known by its digest. Whoever
 has a parcel gives it on, so it reaches members that have no link with its owner.
 

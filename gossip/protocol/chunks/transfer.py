@@ -1,13 +1,13 @@
 """Gets the chunks of the data set that this node needs, from members and from web servers, and gives them to others.
 
-A node needs the chunks that it trains on (chunk_dealing.py) and all held-out ones. A chunk comes from one source at a
+A node needs the chunks that it trains on (readers.py) and all held-out ones. A chunk comes from one source at a
 time, several chunks at once. Its SHA-256 is checked once it is whole: before that it is neither used nor given. A
 member whose chunk is damaged is not asked again.
 
 Members are asked first. Of those chunks that no linked member has, each is fetched from the web by one node, its
 reader, so a server sends the data set about once however many nodes want all of it.
 
-Exchanges come first: while they wait for the line, pieces only trickle.
+Exchanges come first: while they wait for the connection, pieces only trickle.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import random
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from gossip.protocol.chunks.readers import Dealing
+from gossip.protocol.chunks.readers import ChunkAssignment
 from gossip.protocol.chunks.sets import members, pick, set_of
 from gossip.protocol.interface.chunk_events import (
     ChunkChecked,
@@ -39,12 +39,12 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.members.membership import Membership
 
-LOOK_EVERY_S = 1.0  # time between two looks at the member table, and for late sources
+CHECK_EVERY_S = 1.0  # time between two checks of the member table and for late sources
 INCOMING_MAX = 4  # chunks from members at the same time, one from each
 DOWNLOADS_MAX = 3  # chunks from web servers at the same time
 WINDOW = 8  # open requests for pieces of one chunk: 256 kB in a round trip
 SERVING_MAX = 32  # pieces being read for others, of 32 kB each
-TRICKLE_S = 0.5  # time between two pieces while exchanges wait for the line: 64 kB/s
+TRICKLE_S = 0.5  # time between two pieces while exchanges wait for the connection: 64 kB/s
 PATIENCE_S = 15.0  # for a source's next piece: 1 mbit/s needs 1 s
 # Wait before a source that refused or was late is asked again: doubles each time, up to the maximum.
 REST_FIRST_S, REST_MAX_S = 0.25, 10.0
@@ -61,7 +61,7 @@ class ChunkSettings:
 
     sizes: tuple[int, ...]  # of the chunks, in bytes; those to train on first, then the held-out ones
     to_train_on: int  # how many of them are to train on
-    are_dealt: bool = True  # living members divide them; else every node trains on all
+    are_divided: bool = True  # living members divide them; else every node trains on all
     has_urls: bool = False
     held: Collection[int] = ()
     begun: dict[int, int] = field(default_factory=dict)  # chunk -> bytes of it that an earlier process has stored
@@ -101,7 +101,7 @@ class ChunkTransfer:
         self._settings = settings
         self._membership = membership
         self._rng = rng
-        self._dealing = Dealing(membership, len(settings.sizes), settings.to_train_on, settings.are_dealt)
+        self._assignment = ChunkAssignment(membership, len(settings.sizes), settings.to_train_on, settings.are_divided)
         self.held = set_of(settings.held)
         self._incoming: dict[int, _Incoming] = {}
         self._downloading = 0
@@ -114,7 +114,7 @@ class ChunkTransfer:
         self._serving: dict[tuple[bytes, int], None] = {}
         self._served_at = -math.inf
         self._number = rng.getrandbits(31) if settings.sizes else 0
-        self._look_at = 0.0 if settings.sizes else math.inf
+        self._check_at = 0.0 if settings.sizes else math.inf
         self._arrived_at = -math.inf  # when the last piece or chunk came; at first, when we began to ask
         self._pause_until = -math.inf  # nothing is asked for after a failure of our own disk
         self._is_full = False
@@ -122,20 +122,20 @@ class ChunkTransfer:
     @property
     def missing(self) -> int:
         """The wanted chunks that are not here."""
-        return self._dealing.wanted & ~self.held
+        return self._assignment.wanted & ~self.held
 
     def next_deadline(self) -> float:
-        return self._look_at
+        return self._check_at
 
     # -- Needs ---------------------------------------------------------------------------------------
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        if now < self._look_at:
+        if now < self._check_at:
             return []
-        self._look_at = now + LOOK_EVERY_S
+        self._check_at = now + CHECK_EVERY_S
         if self._arrived_at == -math.inf:
             self._arrived_at = now
-        effects = self._dealing.update()
+        effects = self._assignment.update()
         for chunk, incoming in list(self._incoming.items()):
             if incoming.progress_at + PATIENCE_S <= now:
                 effects += self._drop(chunk, "late", now)
@@ -147,7 +147,7 @@ class ChunkTransfer:
         if not lacking or self._settings.has_urls:
             return []
         key, members = self._membership.key, self._membership.members
-        likely = self._dealing.likely_to_have(pick(lacking, self._rng))
+        likely = self._assignment.likely_to_have(pick(lacking, self._rng))
         others = [member.key for member in self._membership.panel(SOUGHT)]
         return [
             peer
@@ -180,7 +180,7 @@ class ChunkTransfer:
     # -- Giving --------------------------------------------------------------------------------------
 
     def on_request(self, peer: bytes, request: PieceRequest, is_busy: bool, now: float) -> list[Effect]:
-        """is_busy: bytes of ours wait for the line already."""
+        """is_busy: bytes of ours wait for the connection already."""
         chunk, number = request.chunk, request.number
         has_it = chunk == MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_it:
@@ -277,7 +277,7 @@ class ChunkTransfer:
         if not self._settings.has_urls or now < self._web.rest_until:
             return effects
         is_starved = not self._incoming and now - self._arrived_at > STARVED_S
-        missing &= missing if is_starved else self._dealing.own & ~self._at_hand()
+        missing &= missing if is_starved else self._assignment.own & ~self._at_hand()
         while missing and self._downloading.bit_count() < DOWNLOADS_MAX:
             chunk = pick(missing, self._rng)
             if not self._has_room(chunk, effects):
@@ -347,7 +347,7 @@ class ChunkTransfer:
     # -- The disk ------------------------------------------------------------------------------------
 
     def _has_reader(self, chunk: int) -> bool:
-        reader = self._dealing.reader_of(chunk)
+        reader = self._assignment.reader_of(chunk)
         return reader in self._sources and bool(self._sources[reader].held >> chunk & 1)
 
     def _has_room(self, chunk: int, effects: list[Effect]) -> bool:
@@ -356,7 +356,7 @@ class ChunkTransfer:
         if most == math.inf:
             return True
         taken = sum(sizes[each] for each in members(self.held | self._downloading | set_of(self._incoming)))
-        spare = set_of(chunk for chunk in members(self.held & ~self._dealing.wanted) if self._has_reader(chunk))
+        spare = set_of(chunk for chunk in members(self.held & ~self._assignment.wanted) if self._has_reader(chunk))
         while taken + sizes[chunk] > most and spare:
             deleted = pick(spare, self._rng)
             spare &= ~(1 << deleted)
