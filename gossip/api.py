@@ -1,4 +1,4 @@
-"""gossip from Python: train, simulate, look at what came of it, and talk to swarms.
+"""gossip from Python: train, simulate, inspect the results, and talk to swarms.
 
 `import gossip` offers what is here. Nothing prints, and nothing takes signals: a KeyboardInterrupt ends all nodes that
 were started, and goes on to whoever called. What is wrong is a GossipError, one sentence. docs/python.md has examples.
@@ -65,7 +65,7 @@ class Run:
         return self.result["nodes"]
 
     def curves(self) -> list[dict[str, Any]]:
-        """A record for each look of a node at held-out samples, in the order of time.
+        """A record for each evaluation of a node on held-out samples, in order of time.
 
         node; seconds since the first node began to train; samples, by the whole swarm; bytes_sent, by this node;
         accuracy, 0 to 1.
@@ -100,7 +100,7 @@ def experiment(source: Source, changes: Mapping[str, Any] | Images | None = None
     in gossip's cache, and the settings are chosen for it.
 
     changes: values that win over those, by key: {"train.samples": 100_000}. nodes: how many shards data of your own is
-    dealt into. Raises GossipError.
+    split into. Raises GossipError.
 
     >>> experiment({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}}, {"train.batch": 64}).train.batch
     64

@@ -56,7 +56,7 @@ def seen(folder: Path, figure: str, *events: Event) -> dict[str, Any]:
     return {
         "console": row.state if figure == "state" else row.figures.get(figure),
         "status": report_past(run)["nodes"][0][figure],
-        "board": OpenRuns().look(run.path)["nodes"][0][figure],
+        "board": OpenRuns().refresh(run.path)["nodes"][0][figure],
         "list": Listing(run.path.parent).rows()[0].get(figure),
         "deployment": NodeFolder(run.path.parent).look().get(figure),
     }
@@ -136,7 +136,7 @@ def test_a_newcomer_does_not_set_a_run_back(tmp_path: Path) -> None:
     newcomer = status(2, "n1", phase="joining", progress=0.0, swarm_samples=0, accuracy=-1.0)
     run = write(tmp_path, status(1), newcomer)
     assert report_past(run)["swarm"]["progress"] == 0.5
-    assert OpenRuns().look(run.path)["figures"]["progress"] == 0.5
+    assert OpenRuns().refresh(run.path)["figures"]["progress"] == 0.5
     assert Listing(run.path.parent).rows()[0]["progress"] == 0.5
 
 

@@ -1,6 +1,6 @@
 """Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
-Each is a real guest in a network namespace. At home it has 1 to 10 mbit/s up and 200 ms round trips, every second one
+Each runs in a network namespace. At home it has 1 to 10 mbit/s up and 200 ms round trips, every second one
 accepts no connections (as behind NAT), and its person types for drawn spells of 20 to 60 s, with as long ones between.
 Four have caps that are within reach. In both runs the owner's node leaves once all have joined. Steps are stretched
 to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and MNIST.
@@ -23,13 +23,13 @@ from pathlib import Path
 import netlab
 from lending import PACED, SPEC, Person, wait_until
 
-from gossip.apps.volunteer.console import GuestConsole
+from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.dbus import session_bus, system_bus
 from gossip.apps.volunteer.node_process import Launch
-from gossip.apps.volunteer.pause_policy import Manners, Wishes
-from gossip.apps.volunteer.runs import Folder
-from gossip.apps.volunteer.supervisor import Guest
-from gossip.apps.volunteer.traffic import Book, Cap
+from gossip.apps.volunteer.pause_policy import Limits, PausePolicy
+from gossip.apps.volunteer.runs import RunStore
+from gossip.apps.volunteer.supervisor import Supervisor
+from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.observe import read_events
 
 MEMBERS, SAMPLES, ROUND_TRIP_S, SPELL_S = 12, 2_000_000, 0.2, (20.0, 60.0)
@@ -38,20 +38,20 @@ NO_WAY_IN = "add table inet home; add chain inet home input { type filter hook i
 LAST_S = 15.0  # after the first member has finished, for the others that are there
 
 
-def be_guest(address: str, cap: float) -> None:
+def be_volunteer(address: str, cap: float) -> None:
     """`gossip volunteer --when idle --traffic CAP --json`, on a machine whose terminal is a file in this folder."""
     home = Path.cwd()
     (home / "runs").mkdir()
     (home / "proc").symlink_to("/proc")
-    console, book = GuestConsole(as_json=True), Book(home / "traffic.json")
-    wishes = Wishes(only_idle=True, traffic=Cap(cap, "month"))
-    manners = Manners(wishes, book, home, home, (system_bus(), session_bus()), console.say)
-    launch = Launch(is_last=False, prefix=PACED)
-    Guest(address, Folder(home / "runs"), manners, book, console, root=home, launch=launch).run()
+    console, traffic_log = StatusConsole(as_json=True), TrafficLog(home / "traffic.json")
+    limits = Limits(only_idle=True, traffic=Cap(cap, "month"))
+    policy = PausePolicy(limits, traffic_log, home, home, (system_bus(), session_bus()), console.say)
+    launch = Launch(has_lowest_priority=False, prefix=PACED)
+    Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, root=home, launch=launch).run()
 
 
 class Typist:
-    """Uses a machine in spells. When one ends, the five minutes that a guest waits for are skipped."""
+    """Uses a machine in spells. When one ends, the five minutes that a volunteer waits for are skipped."""
 
     def __init__(self, home: Path, seed: float, *, begins_typing: bool) -> None:
         self._terminal, self._draw = home / "dev/pts/0", random.Random(seed)
@@ -90,7 +90,7 @@ def play(folder: Path, seed: int, *, at_home: bool) -> float:
         people = [Person(stack, folder / f"m{number}", each.prefix) for number, each in enumerate(machines)]
         caps = [CAPS.get(number, AMPLE) if at_home else AMPLE for number in range(MEMBERS)]
         for person, cap in zip(people, caps, strict=True):
-            person.start("volunteer", sys.executable, __file__, "--guest", address, str(cap))
+            person.start("volunteer", sys.executable, __file__, "--volunteer", address, str(cap))
         wait_until(lambda: all(has_said(each, "paused") for each in people), "all to join")
         owner.gossip("resume", "--run", "run")
         owner.gossip("stop", "run")
@@ -129,10 +129,10 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", choices=("calm", "home"))
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the members' files there")
-    parser.add_argument("--guest", nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--volunteer", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.guest:
-        be_guest(options.guest[0], float(options.guest[1]))
+    if options.volunteer:
+        be_volunteer(options.volunteer[0], float(options.volunteer[1]))
         return
     with tempfile.TemporaryDirectory() as temporary:
         for name in [options.only] if options.only else ["calm", "home"]:

@@ -75,7 +75,7 @@ def status(megabytes: float) -> dict[str, float]:
         return {
             "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
             "report_cpu_s": cpu_s(lambda: report_past(run)),
-            "page_cpu_s": cpu_s(lambda: OpenRuns().look(run.path)),
+            "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
         }
 
 

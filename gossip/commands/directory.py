@@ -1,4 +1,4 @@
-"""`gossip directory`: shows trainings that anybody can join, to people and to `gossip volunteer`."""
+"""`gossip directory`: shows runs that anybody can join, to people and to `gossip volunteer`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import click
 from gossip.commands.options import listener
 
 if TYPE_CHECKING:
-    from gossip.apps.directory.store import Shelf
+    from gossip.apps.directory.store import EntryStore
 
-LOOK_EVERY_S = 2.0  # at the folder's files
+RESCAN_EVERY_S = 2.0
 
 
 @click.command()
@@ -40,23 +40,23 @@ LOOK_EVERY_S = 2.0  # at the folder's files
     help="Instead of serving it, write it as plain files that any web server can hold.",
 )
 def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Path | None) -> None:
-    """Serve a directory of trainings that others can join.
+    """Serve a directory of runs that others can join.
 
     FOLDER holds the entries that `gossip publish` writes. Owners can also send entries to the address that this command
     prints: gossip publish RUN --into ADDRESS.
     """
-    from gossip.apps.directory.store import Shelf
+    from gossip.apps.directory.store import EntryStore
     from gossip.errors import MissingExtraError, SpecError
 
-    shelf = Shelf(folder)
-    _look(shelf)
+    store = EntryStore(folder)
+    _rescan(store)
     if out is not None:
         from gossip.apps.directory.static import write
         from gossip.ui.console import counted
 
         if key_file is not None:
             raise click.UsageError("--key works only while gossip serves the directory; leave out --out or --key")
-        click.echo(f"{counted(write(shelf.entries, out, time.time()), 'training')} in {out}")
+        click.echo(f"{counted(write(store.entries, out, time.time()), 'run')} in {out}")
         return
     try:
         import uvicorn
@@ -65,28 +65,28 @@ def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Pa
     except ModuleNotFoundError as error:
         raise MissingExtraError("serving a directory needs a web server: pip install 'gossip-sgd[board]'") from error
     key = _key_in(key_file) if key_file else ""
-    config = uvicorn.Config(application(shelf, key), log_level="error", timeout_graceful_shutdown=1)
+    config = uvicorn.Config(application(store, key), log_level="error", timeout_graceful_shutdown=1)
     is_over = threading.Event()
 
     def watch() -> None:
-        while not is_over.wait(LOOK_EVERY_S):
+        while not is_over.wait(RESCAN_EVERY_S):
             try:
-                _look(shelf)
+                _rescan(store)
             except SpecError as error:  # a disk that is away for a while
                 click.echo(str(error), err=True)
 
     with listener(host, port) as open_port:
-        threading.Thread(target=watch, name="shelf", daemon=True).start()
+        threading.Thread(target=watch, name="rescan", daemon=True).start()
         shown = "localhost" if host in ("127.0.0.1", "0.0.0.0") else host
         click.echo(f"http://{shown}:{port}/" + (f"?key={key}" if key else ""))
         uvicorn.Server(config).run(sockets=[open_port])
         is_over.set()
 
 
-def _look(shelf: Shelf) -> None:
+def _rescan(store: EntryStore) -> None:
     from gossip.ui.streams import printable
 
-    for line in shelf.look(time.time()):
+    for line in store.rescan(time.time()):
         click.echo(f"left out {printable(line)}", err=True)
 
 

@@ -1,4 +1,4 @@
-"""`gossip publish`: writes a running training into directories, where strangers find it and join."""
+"""`gossip publish`: lists an active run in directories, where strangers find it and join."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from gossip.apps.directory.entry import Entry
     from gossip.runs import RunFolder
 
-LOOK_EVERY_S = 2.0  # with --keep: whether the run is over
+POLL_EVERY_S = 2.0  # with --keep: whether the run is over
 VALID_S, VALID_KEPT_S = 86_400.0, 3_600.0  # by default; the latter with --keep, so that a run that ends is gone soon
 
 
@@ -59,10 +59,10 @@ def publish(
     key_file: Path | None,
     as_json: bool,
 ) -> None:
-    """Let strangers find a running training, and join it.
+    """Let strangers find an active run, and join it.
 
     RUN is a run's folder, by default the newest one in runs/. Writes an entry, signed with the owner's key, into a
-    directory of trainings: what is trained, on what, how far it is, what a member needs, and a ticket. So ANYBODY who
+    directory of runs: what is trained, on what, how far it is, what a member needs, and a ticket. So ANYBODY who
     reads the directory can join until the entry expires.
 
     Publish again to refresh the entry or to change it. A member without the owner's key leaves out --title: it tells a
@@ -131,7 +131,7 @@ def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> No
                 refresh()
             except GossipError as error:
                 click.echo(f"not refreshed, next try in {units.duration(every_s)}: {error}", err=True)
-        time.sleep(min(LOOK_EVERY_S, every_s))
+        time.sleep(min(POLL_EVERY_S, every_s))
     click.echo("the run is over")
 
 
@@ -145,10 +145,10 @@ def _tell(entry: Entry, places: tuple[str, ...]) -> None:
     from gossip.net.tickets import parse_ticket
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
-    doors = ", ".join(address for address, _ in parse_ticket(entry.ticket).seeds)
+    addresses = ", ".join(address for address, _ in parse_ticket(entry.ticket).seeds)
     click.echo(f"published in {_listed(places)}")
-    click.echo(f"valid until {until}; newcomers connect to {doors}", err=True)
-    if all(is_local(address.strip()) for address in doors.split(",")):
+    click.echo(f"valid until {until}; newcomers connect to {addresses}", err=True)
+    if all(is_local(address.strip()) for address in addresses.split(",")):
         click.echo(
             "nobody outside your network can connect there; for them, forward a port to a node and start it with "
             "--advertise HOST:PORT",

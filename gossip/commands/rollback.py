@@ -26,7 +26,7 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None, as_json: bool)
     Use it after a bad member has spoilt the model, and ban that member first. RUN is the folder of a run on this
     machine. If it has no checkpoint that old, this command lists those it has.
 
-    Members of version 0.1.0 ignore this: stop them first.
+    Members older than version 0.3.0 ignore this: stop them first.
 
     Example: gossip rollback runs/mnist-mlp --to "20 min ago"
     """

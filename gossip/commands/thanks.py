@@ -70,7 +70,7 @@ def helped_in(run: RunFolder) -> list[Helped]:
     records = [record for folder in folders if (record := read_record(folder / NAME))]
     if not records:
         raise SpecError(
-            f"{run.path}: no {NAME} there; nodes write it some seconds after they begin, but not those of version 0.1.0"
+            f"{run.path}: no {NAME} there; nodes write it some seconds after they begin, from version 0.3.0 on"
         )
     audits = read_audits(folders)
     swarms = [swarm for folder in folders if (swarm := read_swarm_file(folder))]

@@ -1,4 +1,4 @@
-"""`gossip volunteer`: lends this machine to a training that needs help, while nobody here needs it."""
+"""`gossip volunteer`: lends this machine to a run that needs help, while nobody here needs it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 @click.option(
     "--cpu", default="", metavar="SHARE", help='Part of this machine\'s cores, such as "50%".  [default: all]'
 )
-@click.option("--traffic", default="", metavar="SIZE", help='What may pass, both ways together, such as "5GB/month".')
+@click.option(
+    "--traffic", default="", metavar="SIZE", help='Traffic cap for both directions together, such as "5GB/month".'
+)
 @click.option("--hours", default="", metavar="FROM-TO", help='Hours of the day, such as "22-7".')
 @click.option(
     "--priority",
@@ -36,14 +38,14 @@ if TYPE_CHECKING:
 @click.option("--remove", "is_removed", is_flag=True, help="Undo --install.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object whenever something changes.")
 def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool, **given: str | None) -> None:
-    """Lend this machine to a training that needs help.
+    """Lend this machine to a run that needs help.
 
-    ADDRESS is that of a directory, https://..., where people list open trainings. gossip picks one that this machine
-    can help, joins it, and goes on with the next one when it is over. Or name one training by its ticket, or - to read
+    ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
+    can help, joins it, and goes on with the next one when it is over. Or name one run by its ticket, or - to read
     that from standard input.
 
-    A guest has the lowest priority. It makes way on battery and on a metered line, and with --when idle as soon as
-    somebody types.
+    The node runs at the lowest priority. It pauses on battery and on a metered connection, and with --when idle as soon
+    as somebody types.
 
     Example: gossip volunteer https://HOST/ --when idle --traffic 5GB/month
     """
@@ -72,23 +74,23 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     if is_installed:
         _install(settings, folder)
     else:
-        _work(settings, folder, as_json)
+        _supervise(settings, folder, as_json)
 
 
-def _work(settings: Settings, folder: Path, as_json: bool) -> None:
+def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     """Until a signal comes. Raises GossipError."""
-    from gossip.apps.volunteer.console import GuestConsole
+    from gossip.apps.volunteer.console import StatusConsole
     from gossip.apps.volunteer.dbus import session_bus, system_bus
     from gossip.apps.volunteer.node_process import Launch
-    from gossip.apps.volunteer.pause_policy import Manners
-    from gossip.apps.volunteer.runs import Folder
-    from gossip.apps.volunteer.supervisor import Guest
-    from gossip.apps.volunteer.traffic import Book
+    from gossip.apps.volunteer.pause_policy import PausePolicy
+    from gossip.apps.volunteer.runs import RunStore
+    from gossip.apps.volunteer.supervisor import Supervisor
+    from gossip.apps.volunteer.traffic import TrafficLog
     from gossip.errors import SpecError
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
 
-    wishes = settings.wishes()
+    limits = settings.limits()
     try:
         for made in (folder, folder / "runs"):
             made.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -98,23 +100,23 @@ def _work(settings: Settings, folder: Path, as_json: bool) -> None:
         raise SpecError(f"gossip volunteer runs on this machine already; {hint}") from error
     except OSError as error:
         raise SpecError(f"{folder}: cannot be written ({error.strerror}); make room there") from error
-    console, book = GuestConsole(as_json=as_json, folder=folder), Book(folder / "traffic.json")
+    console, traffic_log = StatusConsole(as_json=as_json, folder=folder), TrafficLog(folder / "traffic.json")
     runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
-    manners = Manners(wishes, book, Path("/"), runtime, (system_bus(), session_bus()), console.say)
-    words = ("--listen", settings.listen) if settings.listen else ()
-    guest = Guest(
+    policy = PausePolicy(limits, traffic_log, Path("/"), runtime, (system_bus(), session_bus()), console.say)
+    options = ("--listen", settings.listen) if settings.listen else ()
+    supervisor = Supervisor(
         settings.address,
-        Folder(folder / "runs"),
-        manners,
-        book,
+        RunStore(folder / "runs"),
+        policy,
+        traffic_log,
         console,
-        share=wishes.share,
+        share=limits.share,
         key=settings.key,
-        launch=Launch(words, is_last=settings.priority != "normal"),
+        launch=Launch(options, has_lowest_priority=settings.priority != "normal"),
     )
     try:
-        with PidFile(folder):  # by which the board knows that our line is of now
-            guest.run()
+        with PidFile(folder):  # by which the board knows that our status line is current
+            supervisor.run()
     finally:
         console.close()
         lock.release()
@@ -123,13 +125,13 @@ def _work(settings: Settings, folder: Path, as_json: bool) -> None:
 def _install(settings: Settings, folder: Path) -> None:
     from gossip.deploy.systemd import VOLUNTEER_UNIT, enable, install, volunteer_unit_text
 
-    settings.wishes()  # raises its errors now, not in a log
+    settings.limits()  # raises its errors now, not in a log
     settings.keep(folder)
     path = install(VOLUNTEER_UNIT, volunteer_unit_text(folder))
     enable(path)
-    click.echo(f"wrote  {path}, which begins whenever you log in")
+    click.echo(f"wrote  {path}, which starts whenever you log in")
     click.echo(f"now    systemctl --user daemon-reload && systemctl --user start {VOLUNTEER_UNIT}")
-    click.echo("also   loginctl enable-linger    (then it works before you log in, too)")
+    click.echo("also   loginctl enable-linger    (then it runs before you log in, too)")
     click.echo(f"watch  journalctl --user -fu {VOLUNTEER_UNIT}\nundo   gossip volunteer --remove")
 
 
@@ -141,5 +143,5 @@ def _remove(folder: Path) -> None:
     if not uninstall(VOLUNTEER_UNIT):
         click.echo("nothing was installed")
         return
-    click.echo(f"removed; what was learnt stays in {folder}")
+    click.echo(f"removed; the trained models stay in {folder}")
     click.echo(f"now    systemctl --user stop {VOLUNTEER_UNIT}; systemctl --user daemon-reload")

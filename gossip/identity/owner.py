@@ -1,4 +1,4 @@
-"""The owner's key pair (Ed25519), and what is signed with it: commands, and entries in directories of trainings.
+"""The owner's key pair (Ed25519), and what is signed with it: commands, and entries in directories of runs.
 
 The spec holds the public key. The holder of the private key can pause, resume and stop the run, and change its learning
 rate and length, on all nodes and from anywhere. Every node checks the signature by itself. No node needs the private
@@ -68,7 +68,7 @@ class OwnerKey:
         return SwarmKey(sequence, key, self.command(swarm, sequence, unsigned.name, unsigned.value).signature)
 
     def sign_entry(self, content: bytes) -> bytes:
-        """The signature of an entry in a directory of trainings."""
+        """The signature of an entry in a directory of runs."""
         return self._key.sign(_ENTRY_PREFIX + content)
 
 

@@ -1,7 +1,7 @@
 """Writes and reads thanks.json in a node's run folder: what this node vouches for, and what its peers have told it.
 
-Each member signs its word with an Ed25519 key that follows from its node's key. The node that wrote the file knows from
-the encrypted link whose key that is. So a word can neither be changed later, nor be used for another run or member.
+Each member signs its report with an Ed25519 key derived from its node's key. The node that wrote the file knows from
+the encrypted link whose key that is. So a report can neither be changed later, nor be used for another run or member.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     key: bytes  # the node's own public key
     spec_hash: bytes
     swarm_id: bytes
-    words: tuple[tuple[bytes, Thanks], ...]  # by member, the node's own first
+    words: tuple[tuple[bytes, Thanks], ...]  # the reports by member, the node's own first
 
     def signed(self) -> dict[bytes, Thanks]:
-        """The words whose signatures are right."""
+        """The reports whose signatures are right."""
         swarm = SwarmName(self.spec_hash, self.swarm_id)
-        return {member: word for member, word in self.words if is_signed(word, member, swarm)}
+        return {member: report for member, report in self.words if is_signed(report, member, swarm)}
 
 
 class Signer:
@@ -52,23 +52,23 @@ class Signer:
         self.member, self.swarm = member, swarm
         self._key = Ed25519PrivateKey.from_private_bytes(secret)
 
-    def sign(self, word: Thanks) -> Thanks:
-        signature = self._key.sign(_signed_bytes(word, self.member, self.swarm))
-        return replace(word, signer=self._key.public_key().public_bytes_raw(), signature=signature)
+    def sign(self, report: Thanks) -> Thanks:
+        signature = self._key.sign(_signed_bytes(report, self.member, self.swarm))
+        return replace(report, signer=self._key.public_key().public_bytes_raw(), signature=signature)
 
 
-def is_signed(word: Thanks, member: bytes, swarm: SwarmName) -> bool:
-    """Is this the word of the member, in this swarm, as its signer wrote it?"""
+def is_signed(report: Thanks, member: bytes, swarm: SwarmName) -> bool:
+    """Is this the report of the member, in this swarm, as its signer wrote it?"""
     try:
-        Ed25519PublicKey.from_public_bytes(word.signer).verify(word.signature, _signed_bytes(word, member, swarm))
+        Ed25519PublicKey.from_public_bytes(report.signer).verify(report.signature, _signed_bytes(report, member, swarm))
     except (InvalidSignature, ValueError):
         return False
     return True
 
 
-def _signed_bytes(word: Thanks, member: bytes, swarm: SwarmName) -> bytes:
+def _signed_bytes(report: Thanks, member: bytes, swarm: SwarmName) -> bytes:
     return b"gossip thanks 1\0" + msgspec.json.encode(
-        (swarm.spec_hash, swarm.swarm_id, member, word.name, word.helpers)
+        (swarm.spec_hash, swarm.swarm_id, member, report.name, report.helpers)
     )
 
 

@@ -326,6 +326,21 @@ RENAMED = {
     "gossip.mixing.unreadable_blocks": {"Lost": "UnreadableBlocks"},
     "gossip.ui.console": {"NodeRow": "NodeHistory"},
     "gossip.apps.board.models": {"text": "saved_page"},
+    "gossip.apps.directory.app": {"Whole": "Snapshot"},
+    "gossip.apps.directory.store": {"Shelf": "EntryStore", "Kept": "SignedEntry"},
+    "gossip.apps.volunteer.console": {"GuestConsole": "StatusConsole"},
+    "gossip.apps.volunteer.dbus": {"Ask": "Call"},
+    "gossip.apps.volunteer.node_process": {"Work": "NodeProcess"},
+    "gossip.apps.volunteer.pause_policy": {"Manners": "PausePolicy", "Wishes": "Limits", "Rest": "Pause"},
+    "gossip.apps.volunteer.priority": {
+        "Share": "CpuThrottle",
+        "keep_to": "limit_cores",
+        "take_last_place": "set_lowest_priority",
+    },
+    "gossip.apps.volunteer.runs": {"Training": "OpenRun", "Folder": "RunStore"},
+    "gossip.apps.volunteer.status": {"Doing": "VolunteerStatus"},
+    "gossip.apps.volunteer.supervisor": {"Guest": "Supervisor"},
+    "gossip.apps.volunteer.traffic": {"Book": "TrafficLog"},
 }
 
 

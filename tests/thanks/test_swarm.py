@@ -46,11 +46,11 @@ def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
         return {each["key"][:8]: each for each in json.loads(told.out.read_text().splitlines()[-1])["helpers"]}
 
     def is_thanked(key: str, than: int = 0) -> Callable[[], dict[str, Any] | None]:
-        def look() -> dict[str, Any] | None:
+        def poll() -> dict[str, Any] | None:
             found = helpers(first.run).get(key)
             return found if found and found["name"] and found["samples"] > than else None
 
-        return look
+        return poll
 
     phrases = {}
     for person in ("Anna", "Bert"):
@@ -75,7 +75,7 @@ def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
     again = node("Anna", "--join", ticket, name="again")
     assert again.wait_for("started", 60.0)["key"] == keys["anna"]
     again.wait_for("exchange_mixed", 60.0)
-    # Waited for, not asserted: in the first seconds a figure can fall, when a voice with an older word gains weight.
+    # Waited for, not asserted: in the first seconds a figure can fall, when an older report gains weight.
     since = wait_until(is_thanked(keys["anna"], before["samples"] - 1), 60.0, "her count is kept")["samples"]
     wait_until(is_thanked(keys["anna"], since), 60.0, "her count goes on")
     assert wait_until(lambda: helpers(first.run).get(keys["first"]), 60.0, "the owner is thanked")["is_own"]

@@ -1,4 +1,4 @@
-"""A node remembers who has exchanged with it, and asks them for their names and their word."""
+"""A node remembers who has exchanged with it, and asks them for their names and their reports."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_time_away_is_no_help() -> None:
 
 
 def test_a_peer_is_asked_now_and_then() -> None:
-    """One of version 0.1.0 logs each question as an error, so it is soon left alone."""
+    """A node older than 0.3.0 logs each question as an error, so it is soon left alone."""
     vouching = Vouching()
     assert exchange(vouching, A, ASK_AFTER - 1) == []
     assert exchange(vouching, A, 1_000, since=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
@@ -59,7 +59,7 @@ def test_a_peer_is_asked_now_and_then() -> None:
 
 
 def test_no_question_is_too_early_to_be_answered() -> None:
-    """Two that got no answer would be the last: among fast nodes, nobody's word was ever renewed."""
+    """Two that got no answer would be the last: among fast nodes, nobody's report was ever renewed."""
     asking, answering = Vouching(), Vouching("Anna")
     for hundredth in range(10_000):
         now = hundredth / 100

@@ -25,14 +25,14 @@ OWN, ANNA, BERT, CLEO, LIAR, FRIEND = (letter * 32 for letter in (b"o", b"a", b"
 HUGE = 2**50
 
 
-def word(name: str = "", **seen: tuple[int, int]) -> Thanks:
+def report(name: str = "", **seen: tuple[int, int]) -> Thanks:
     """seen: (exchanges, samples) of each member, by its first letter."""
     helpers = ((letter.encode() * 32, "", exchanges, samples, 60) for letter, (exchanges, samples) in seen.items())
     return Thanks(name, tuple(helpers))
 
 
-def record(words: dict[bytes, Thanks], own: bytes = OWN) -> Record:
-    signed = tuple((member, Signer(member, member, SWARM).sign(said)) for member, said in words.items())
+def record(reports: dict[bytes, Thanks], own: bytes = OWN) -> Record:
+    signed = tuple((member, Signer(member, member, SWARM).sign(said)) for member, said in reports.items())
     return Record(key=own, spec_hash=SWARM.spec_hash, swarm_id=SWARM.swarm_id, words=signed)
 
 
@@ -41,14 +41,14 @@ def samples(*records: Record, unsound: tuple[bytes, ...] = ()) -> dict[bytes, in
 
 
 HEALTHY = {
-    OWN: word(a=(90, 900), b=(100, 500), c=(80, 700)),
-    ANNA: word("Anna", o=(90, 800), b=(99, 510), c=(80, 720)),
-    BERT: word("Bert", o=(95, 810), a=(98, 920), c=(81, 710)),
+    OWN: report(a=(90, 900), b=(100, 500), c=(80, 700)),
+    ANNA: report("Anna", o=(90, 800), b=(99, 510), c=(80, 720)),
+    BERT: report("Bert", o=(95, 810), a=(98, 920), c=(81, 710)),
 }
 
 
 def test_members_count_by_what_others_say() -> None:
-    """Cleo has left without a word: the others remember her."""
+    """Cleo has left without sending a report: the others remember her."""
     found = who_helped([record(HEALTHY)])
     assert [(each.key, each.name, each.work.samples) for each in found] == [
         (ANNA, "Anna", 900),
@@ -72,12 +72,12 @@ def test_new_keys_that_praise_each_other_get_nothing() -> None:
 def test_a_liar_of_long_standing_helps_no_friend() -> None:
     """Nor itself, nor does it take anything from those whom others praise too."""
     own = replace(HEALTHY[OWN], helpers=(*HEALTHY[OWN].helpers, (LIAR, "", 100, 300, 60)))
-    lies = word(l=(HUGE, HUGE), f=(HUGE, HUGE), b=(HUGE, HUGE), a=(0, 0))
+    lies = report(l=(HUGE, HUGE), f=(HUGE, HUGE), b=(HUGE, HUGE), a=(0, 0))
     found = samples(record(HEALTHY | {OWN: own, LIAR: lies}))
     assert FRIEND not in found and found[LIAR] == 300 and found[BERT] <= 510 and found[ANNA] == 900
 
 
-def test_a_changed_or_borrowed_word_does_not_count() -> None:
+def test_a_changed_or_borrowed_report_does_not_count() -> None:
     """A signature holds for one member in one run."""
     honest = record(HEALTHY)
     forged = tuple((key, replace(said, name="Eve") if key == BERT else said) for key, said in honest.words)
@@ -87,14 +87,14 @@ def test_a_changed_or_borrowed_word_does_not_count() -> None:
 
 
 def test_named_work_earns_nothing() -> None:
-    """Neither does the word of who did it."""
+    """Neither does that member's report."""
     assert ANNA not in samples(record(HEALTHY), unsound=(ANNA,))
 
 
 def test_nodes_of_one_folder_speak_for_each_other() -> None:
     """As those of `gossip train`: they are all ours, and nobody else was there."""
-    first = record({OWN: word(a=(50, 900)), ANNA: word(o=(50, 1))})
-    second = record({ANNA: word(o=(49, 800)), OWN: word(a=(50, 1))}, own=ANNA)
+    first = record({OWN: report(a=(50, 900)), ANNA: report(o=(50, 1))})
+    second = record({ANNA: report(o=(49, 800)), OWN: report(a=(50, 1))}, own=ANNA)
     assert samples(first, second) == {ANNA: 900, OWN: 800}
 
 
@@ -103,7 +103,7 @@ def test_nodes_of_one_folder_speak_for_each_other() -> None:
     [([], 0), ([(3, 5)], 5), ([(1, 0), (1, 9)], 0), ([(1, 0), (1, 9), (1, 8)], 8), ([(5, 1), (2, 9), (2, 8)], 1)],
 )
 def test_more_than_half_must_vouch(weighted: list[tuple[int, int]], median: int) -> None:
-    """With two equal voices the lower one counts: a single liar wins nothing."""
+    """With two reports of equal weight the lower one counts: a single liar wins nothing."""
     assert lower_median(weighted) == median
 
 
@@ -114,8 +114,8 @@ def test_more_than_half_must_vouch(weighted: list[tuple[int, int]], median: int)
 def run(tmp_path: Path) -> RunFolder:
     run = RunFolder.create(spec.load("two-machines"), tmp_path / "run")
     names = {ANNA: "Anna", BERT: "[x](http://y) `<b>` @me"}
-    words = {member: replace(said, name=names.get(member, "")) for member, said in HEALTHY.items()}
-    (run.path / NAME).write_bytes(msgspec.json.encode(record(words)))
+    reports = {member: replace(said, name=names.get(member, "")) for member, said in HEALTHY.items()}
+    (run.path / NAME).write_bytes(msgspec.json.encode(record(reports)))
     return run
 
 

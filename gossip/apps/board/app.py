@@ -73,11 +73,11 @@ class Board:
         run, name = self._folder(asked), asked["id"]
         since = float(asked.get("since") or 0.0)
         if since:
-            return self._look(run, name, since)
+            return self._state_of(run, name, since)
         spec = run / "spec.toml"
         self._listing.rows()  # finds out whether a job trains it
         return {
-            **self._look(run, name),
+            **self._state_of(run, name),
             "id": name,
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
@@ -86,16 +86,16 @@ class Board:
             "is_of_table": self._listing.row(name)["is_of_table"],
         }
 
-    def _look(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
+    def _state_of(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
         row = self._listing.row(name)
-        return with_state(self._open.look(run, since), shown_state(row), row["progress"])
+        return with_state(self._open.refresh(run, since), shown_state(row), row["progress"])
 
     def _compare(self, asked: dict[str, Any]) -> Any:
         """Curves of several runs: ids with | between them. A link may name some that are gone; they have none."""
         found = {}
         for name in [name for name in str(asked.get("ids", "")).split("|") if name][:COMPARED_MAX]:
             run = self._listing.path(name)
-            found[name] = self._open.look(run)["curves"] if run else []
+            found[name] = self._open.refresh(run)["curves"] if run else []
         return found
 
     def _log(self, asked: dict[str, Any]) -> Any:
@@ -107,7 +107,7 @@ class Board:
 
     def _mistakes(self, asked: dict[str, Any]) -> Any:
         run = self._folder(asked)
-        return self._examiner.look(run, is_under_way=shown_state(self._listing.row(asked["id"])) in UNDER_WAY)
+        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(asked["id"])) in UNDER_WAY)
 
     def _mark(self, asked: dict[str, Any]) -> Any:
         run = self._folder(asked)
@@ -163,7 +163,7 @@ class Board:
         async def news() -> AsyncIterator[str]:
             last, told = since, ""
             while not await request.is_disconnected():
-                state = await run_in_threadpool(self._look, run, name, last)
+                state = await run_in_threadpool(self._state_of, run, name, last)
                 if state["last"] > last or (told and state["state"] != told):  # some end without a word
                     last = max(last, state["last"])
                     told = state["state"]

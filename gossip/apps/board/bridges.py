@@ -132,7 +132,7 @@ def _tensorboard_folder(place: Path, run: Run) -> Path:
     for number in itertools.count(1):
         folder = place / (run.name if number == 1 else f"{run.name}-{number}")
         keys = {path.suffix[1:] for path in folder.glob("*tfevents*") if len(path.suffix) == len(run.key) + 1}
-        if not keys or run.key in keys:  # version 0.1.0 put no key there
+        if not keys or run.key in keys:  # versions before 0.3.0 put no key there
             return folder
     raise AssertionError
 

@@ -1,7 +1,7 @@
 """Shows on a run's page what its newest model gets wrong on the held-out samples.
 
 A process of its own does the work, `python -m gossip.apps.board.mistakes RUN`: its memory is free again afterwards.
-Only one runs at a time, on one core and with a low priority, so that a training beside it hardly notices.
+Only one runs at a time, on one core and with a low priority, so that a run beside it hardly notices.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Examiner:
         self._answers: dict[Path, _Answer] = {}
         self._waiting: dict[Path, Mark] = {}  # the first one is being examined
 
-    def look(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
+    def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
         """What is known now: {"is_working"}, and "said" (a sentence) or what `examined` returns.
 
         Begins to examine a model that is newer than the last answer.
@@ -197,7 +197,7 @@ def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[s
 
 
 def _main(run: Path) -> None:
-    os.nice(10)  # with 19 it would take minutes beside a training on all cores
+    os.nice(10)  # with 19 it would take minutes beside a run on all cores
     try:
         print(strict_json(examined(run)))
     except GossipError as error:

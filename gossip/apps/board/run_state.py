@@ -1,4 +1,4 @@
-"""What the page shows of one run, as plain data: its nodes, its curves, what happened, and what is new since a look."""
+"""What the page shows of one run, as plain data: its nodes, its curves, and its events since the last refresh."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ OPEN_MAX = 50  # runs whose events are kept in memory
 
 
 class OpenRuns:
-    """The logs of runs that are looked at. Safe to use from several threads."""
+    """The logs of runs that are open in a browser. Safe to use from several threads."""
 
     def __init__(self) -> None:
         self._logs: dict[Path, RunHistory] = {}
         self._lock = threading.Lock()
 
-    def look(self, run: Path, since: float = 0.0) -> dict[str, Any]:
+    def refresh(self, run: Path, since: float = 0.0) -> dict[str, Any]:
         """The state of a run. since: only points and events later than this time."""
         with self._lock:
             log = self._logs.pop(run) if run in self._logs else RunHistory(run / "events.jsonl")
             self._logs[run] = log
             if len(self._logs) > OPEN_MAX:
-                del self._logs[next(iter(self._logs))]  # the one whose last look is the longest ago
+                del self._logs[next(iter(self._logs))]  # the least recently used
             with contextlib.suppress(FileNotFoundError):  # of a run that is only being prepared
                 log.update()
             return _state(log, since, has_like_shards(run))
@@ -67,19 +67,19 @@ def _state(log: RunHistory, since: float, is_alike: bool) -> dict[str, Any]:
     }
 
 
-def with_state(look: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
-    """What `OpenRuns.look` tells, in the light of what the run does now, or how it ended.
+def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
+    """What `OpenRuns.refresh` tells, in the light of what the run does now, or how it ended.
 
-    A log alone does not tell that: a job may have printed nothing, and a killed node has no last word.
+    A log alone does not tell that: a job may have printed nothing, and a killed node logs no end.
     """
     if state in UNDER_WAY:
-        return look | {"state": state}
-    nodes = [node if node["state"] in ENDS else node | GONE_SILENT | {"state": state} for node in look["nodes"]]
-    return look | {
+        return view | {"state": state}
+    nodes = [node if node["state"] in ENDS else node | GONE_SILENT | {"state": state} for node in view["nodes"]]
+    return view | {
         "state": state,
         "forecast": None,
         "nodes": nodes,
-        "figures": look["figures"] | {"samples_per_s": 0.0, "progress": progress},
+        "figures": view["figures"] | {"samples_per_s": 0.0, "progress": progress},
     }
 
 

@@ -1,4 +1,4 @@
-"""Watches over the runs of a folder beside the board: tells people what happens, and acts where a run is sick.
+"""Watches over the runs of a folder beside the board: tells people what happens, and acts when a run goes wrong.
 
 Messages go through Apprise, to mail, chats or phones: one URL each (https://github.com/caronc/apprise has them all).
 """
@@ -17,9 +17,9 @@ from gossip.history import Event, RunHistory
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing, marks
 
-LOOK_EVERY_S = 5.0
+POLL_EVERY_S = 5.0
 GONE_S = 300.0  # a node that has been silent for so long is told of
-HALVES_MAX = 3  # times that a sick run's learning rate is halved
+HALVES_MAX = 3  # times that an unhealthy run's learning rate is halved
 
 Tell = Callable[[str, str], None]  # takes a title and a text; raises whatever a service's client does
 
@@ -64,14 +64,14 @@ class Watch:
         self._is_over.set()
 
     def _run(self) -> None:
-        while not self._is_over.wait(LOOK_EVERY_S):
+        while not self._is_over.wait(POLL_EVERY_S):
             try:
-                self.look(time.time())
+                self.poll(time.time())
             except Exception as error:  # one run with strange files must not leave all others unwatched
-                print(f"the watch could not look at all runs: {error}", flush=True)
+                print(f"the watch could not check all runs: {error}", flush=True)
 
-    def look(self, now: float) -> None:
-        """Look at every run that is under way, or was at the last look."""
+    def poll(self, now: float) -> None:
+        """Check every run that is under way, or was at the last poll."""
         for row in self._listing.rows():
             name = row["id"]
             if row["state"] != "running" and name not in self._logs:
@@ -87,7 +87,7 @@ class Watch:
             for event in log.moments:
                 if event["t"] > told:
                     self._on(name, event)
-            self._look_for_silent(name, log, now)
+            self._report_silent(name, log, now)
             if row["state"] == "running":
                 self._logs[name] = log, max(told, log.last)
             else:
@@ -95,7 +95,7 @@ class Watch:
                 self._say(f"{name}: {row['state']}", _result(row))
 
     def _catch_up(self, name: str, log: RunHistory) -> None:
-        """A run may have been sick before the first look at it. Not if its owner has said something since."""
+        """A run may have gone wrong before the first poll. That is ignored if its owner has sent a command since."""
         said = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
         if said and said[-1]["event"] == "finding":
             self._on(name, said[-1])
@@ -111,7 +111,7 @@ class Watch:
             self._say(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
 
     def _act(self, name: str) -> str:
-        """Do what the owner wants done with a sick run. Returns what was done, as the end of a message."""
+        """Do what the owner wants done with an unhealthy run. Returns what was done, as the end of a message."""
         run = self._listing.folder / name
         wanted = marks(run).get("if_sick") or self._if_sick
         if wanted == "tell" or not buttons.may_tell(run):
@@ -129,7 +129,7 @@ class Watch:
             return f"\nNothing could be done: {error}"
         return ""
 
-    def _look_for_silent(self, name: str, log: RunHistory, now: float) -> None:
+    def _report_silent(self, name: str, log: RunHistory, now: float) -> None:
         for node in log.nodes.values():
             key = name, node.name
             silent_s = now - float(node.status.get("t") or now)

@@ -1,4 +1,4 @@
-"""A directory's web server: the list of trainings for programs, a page for people, and new entries from owners.
+"""A directory's web server: the list of runs for programs, a page for people, and new entries from owners.
 
 openapi.json, beside this file, describes the requests and answers.
 """
@@ -28,13 +28,13 @@ from gossip.apps.directory.contacts import Contacts, read_contacts
 from gossip.apps.directory.entry import ENTRY_BYTES_MAX
 from gossip.apps.directory.page import page
 from gossip.apps.directory.static import configuration_of
-from gossip.apps.directory.store import Entries, Shelf, open_list
+from gossip.apps.directory.store import Entries, EntryStore, open_list
 from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.spec.units import bytes_of
 
 OPENAPI = Path(__file__).with_name("openapi.json")
-OLD_S = 60.0  # after which the whole list is made anew in any case: entries expire
+OLD_S = 60.0  # after which the whole list is rebuilt in any case: entries expire
 # Making it takes a second for 10,000 entries, some of which change all the time. So what takes longer than QUICK_S is
 # done less often: for WORK_SHARE of the time, at most.
 QUICK_S, WORK_SHARE = 0.2, 0.05
@@ -42,23 +42,23 @@ HOURS_MAX = 1e6
 HEADERS = {"Cache-Control": "no-cache", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 
 
-class Whole(NamedTuple):
-    """All open trainings as of a moment, in the forms in which they are asked for."""
+class Snapshot(NamedTuple):
+    """All open runs as of a moment, in the forms in which they are asked for."""
 
     entries: Entries  # what they were made from
     at: float
-    rest_s: float  # before they are made anew
+    hold_s: float  # before a change of entries rebuilds it
     text: bytes
     packed: bytes
     page: str
 
 
 class Directory:
-    """Answers from the entries that a shelf has in memory."""
+    """Answers from the entries that the store holds in memory."""
 
-    def __init__(self, shelf: Shelf) -> None:
-        self._shelf, self._lock = shelf, threading.Lock()
-        self._whole: Whole | None = None
+    def __init__(self, store: EntryStore) -> None:
+        self._store, self._lock = store, threading.Lock()
+        self._snapshot: Snapshot | None = None
         self._contacts = Contacts()
         self.routes = [
             Route("/", self._page),
@@ -75,22 +75,22 @@ class Directory:
         return HTMLResponse((await run_in_threadpool(self._all)).page)
 
     async def _list(self, request: Request) -> Response:
-        whole = await run_in_threadpool(self._all)
+        snapshot = await run_in_threadpool(self._all)
         if "gzip" in request.headers.get("accept-encoding", ""):
-            return _json(whole.packed, headers={"Content-Encoding": "gzip", "Vary": "Accept-Encoding"})
-        return _json(whole.text, headers={"Vary": "Accept-Encoding"})
+            return _json(snapshot.packed, headers={"Content-Encoding": "gzip", "Vary": "Accept-Encoding"})
+        return _json(snapshot.text, headers={"Vary": "Accept-Encoding"})
 
-    def _all(self) -> Whole:
+    def _all(self) -> Snapshot:
         with self._lock:
-            entries, now, known = self._shelf.entries, time.time(), self._whole
-            if known is not None and 0 <= now - known.at < (known.rest_s if entries is not known.entries else OLD_S):
+            entries, now, known = self._store.entries, time.time(), self._snapshot
+            if known is not None and 0 <= now - known.at < (known.hold_s if entries is not known.entries else OLD_S):
                 return known
             text = open_list(entries, now)
             packed = gzip.compress(text, compresslevel=1)
             shown = page([kept.entry for kept in entries.values()], now)
-            rest_s = max(0.0, time.time() - now - QUICK_S) / WORK_SHARE
-            self._whole = Whole(entries, now, rest_s, text, packed, shown)
-            return self._whole
+            hold_s = max(0.0, time.time() - now - QUICK_S) / WORK_SHARE
+            self._snapshot = Snapshot(entries, now, hold_s, text, packed, shown)
+            return self._snapshot
 
     async def _add(self, request: Request) -> Response:
         """Keep an entry that its owner has sent."""
@@ -99,7 +99,7 @@ class Directory:
             said = msgspec.json.decode(content, type=dict)
         except (ValueError, RecursionError) as error:
             raise HTTPException(400, f"no entry of gossip publish: {error}") from error
-        entry = await run_in_threadpool(self._shelf.add, said, time.time())
+        entry = await run_in_threadpool(self._store.add, said, time.time())
         return _json({"id": entry.id, "expires": entry.expires}, 201)
 
     async def _default(self, request: Request) -> Response:
@@ -108,17 +108,17 @@ class Directory:
             if asked.get(name):
                 limits[f"{name}_bytes"] = _read(name, asked[name], bytes_of)
         hours = _read("hours", asked["hours"], _hours) if asked.get("hours") else HOURS
-        entries = self._shelf.entries
+        entries = self._store.entries
         found = best((kept.entry for kept in entries.values()), time.time(), hours=hours, **limits)
         if found is None:
-            raise HTTPException(404, "no open training here that such a machine could help; see /list for all")
+            raise HTTPException(404, "no open run here that such a machine could help; see /list for all")
         return _json(entries[found.id].text)
 
     async def _model(self, request: Request) -> Response:
         return _json(self._text_of(request.query_params.get("model_id", "")))
 
     async def _members(self, request: Request) -> Response:
-        """Where a training's members can be reached now. They send that themselves."""
+        """Where a run's members can be reached now. They send that themselves."""
         name = request.query_params.get("model_id", "")
         self._text_of(name)
         if request.method == "POST":
@@ -132,9 +132,9 @@ class Directory:
         return _json(configuration_of(self._text_of(request.path_params["id"])))
 
     def _text_of(self, name: str) -> bytes:
-        kept = self._shelf.entries.get(name)
+        kept = self._store.entries.get(name)
         if kept is None or kept.entry.expires <= time.time():
-            raise HTTPException(404, f"{name[:40]!r}: no open training has this id; expected model_id=ID, from /list")
+            raise HTTPException(404, f"{name[:40]!r}: no open run has this id; expected model_id=ID, from /list")
         return kept.text
 
     async def _openapi(self, request: Request) -> Response:
@@ -180,7 +180,7 @@ async def _refuse(request: Request, error: Exception) -> Response:
     return _json({"error": str(error)}, 400)
 
 
-def application(shelf: Shelf, key: str = "") -> Starlette:
+def application(store: EntryStore, key: str = "") -> Starlette:
     """key: what readers and owners must give as ?key=; "" for a directory that is open to all."""
 
     async def guard(request: Request, answer: RequestResponseEndpoint) -> Response:
@@ -192,7 +192,7 @@ def application(shelf: Shelf, key: str = "") -> Starlette:
         return response
 
     return Starlette(
-        routes=Directory(shelf).routes,
+        routes=Directory(store).routes,
         middleware=[Middleware(BaseHTTPMiddleware, dispatch=guard)],
         exception_handlers={HTTPException: _refuse, GossipError: _refuse},
     )

@@ -1,4 +1,4 @@
-"""Chooses the training that one more machine helps most."""
+"""Chooses the run that one more machine helps most."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from gossip.apps.directory.entry import Entry
 
-HOURS = 24.0  # that a machine is taken to help, where it does not say
+HOURS = 24.0  # for which a machine is assumed to help, unless it says otherwise
 
 
 def best(
@@ -18,13 +18,13 @@ def best(
     disk_bytes: float = math.inf,
     hours: float = HOURS,
 ) -> Entry | None:
-    """The training whose members are spared most time by this machine's help; None where it can help none.
+    """The run that this machine's help shortens most; None if it can help none.
 
-    Leaves out trainings that need more memory or disk space, or data of one's own. Of equals, the latest entry wins.
+    Leaves out runs that need more memory or disk space, or data of one's own. Of equals, the latest entry wins.
     """
     found, most = None, 0.0
     for entry in sorted(entries, key=attrgetter("members")):
-        if hours < most * entry.members:  # nor can this machine spare the members of larger ones more
+        if hours < most * entry.members:  # larger runs cannot gain more
             break
         if (
             entry.memory_bytes <= memory_bytes
@@ -39,7 +39,7 @@ def best(
 
 
 def hours_saved(entry: Entry, now: float, hours: float) -> float:
-    """By how much earlier a training ends if a machine like its members' helps for so many hours.
+    """By how much earlier a run ends if a machine like its members' helps for so many hours.
 
     With n members and T hours to go, n T hours of work are left. The newcomer does its hours of it, but at most an
     equal share, n T / (n + 1). Each of the n members is spared an n-th of that.

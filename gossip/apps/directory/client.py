@@ -1,4 +1,4 @@
-"""Reads a directory of trainings, and trusts only what the trainings' owners have signed."""
+"""Reads a directory of runs, and trusts only what the runs' owners have signed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import msgspec
 
 from gossip.apps.directory.contacts import Contact, read_contacts
 from gossip.apps.directory.entry import Entry
-from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, Shelf, sort_out
+from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, sort_out
 from gossip.errors import NetworkError, SpecError, cause
 from gossip.util.text import parse_json
 
@@ -31,7 +31,7 @@ ANSWER_BYTES_MAX = 64 << 10  # to an entry that was sent
 
 
 def trainings(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[Entry]:
-    """The open trainings of a directory. Raises GossipError, one sentence, where it cannot be read.
+    """The open runs of a directory. Raises GossipError, one sentence, where it cannot be read.
 
     address: http(s)://..., or a folder. key: of a directory that is not open to all, unless the address has it.
     say: gets a line for each entry that was left out, and why; without it they are printed to stderr.
@@ -40,9 +40,9 @@ def trainings(address: str, key: str = "", say: Callable[[str], None] | None = N
     if is_url(address):
         found = sort_out(_list_of(address, key), now, refused)
     else:
-        shelf = Shelf(existing_folder(address))
-        refused += shelf.look(now)
-        found = shelf.entries
+        store = EntryStore(existing_folder(address))
+        refused += store.rescan(now)
+        found = store.entries
     more = len(refused) - SHOWN_MAX
     for line in (*refused[:SHOWN_MAX], *([f"{more} more"] if more > 0 else [])):
         (say or _print)(f"left out {line}")
@@ -60,13 +60,13 @@ def send(address: str, entry: bytes, key: str = "") -> None:
     )
 
 
-def contacts(address: str, training: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
-    """Where members of the training with this id can be reached, as a served directory has heard. Raises NetworkError.
+def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
+    """Where members of the run with this id can be reached, as a served directory has heard. Raises NetworkError.
 
     report: those that we know, which it gets first.
     """
     try:
-        found = read_contacts(_ask(address, key, msgspec.json.encode(report) if report else None, training))
+        found = read_contacts(_ask(address, key, msgspec.json.encode(report) if report else None, run_id))
     except ValueError as error:
         raise NetworkError(f"{_host(address)}: has no list of members; is this a directory's address?") from error
     if not set(report) <= set(found):
@@ -107,16 +107,16 @@ def _list_of(address: str, key: str) -> list[dict[str, Any]]:
         return msgspec.json.decode(_ask(address, key), type=list[dict[str, Any]])
     except (ValueError, RecursionError) as error:
         raise NetworkError(
-            f"{_host(address)}: has no list of trainings ({error}); is this a directory's address?"
+            f"{_host(address)}: has no list of runs ({error}); is this a directory's address?"
         ) from error
 
 
-def _ask(address: str, key: str, body: bytes | None = None, training: str = "") -> bytes:
-    """What a directory answers at /list, or with a training's id at /members. body: is sent. Raises NetworkError."""
+def _ask(address: str, key: str, body: bytes | None = None, run_id: str = "") -> bytes:
+    """What a directory answers at /list, or with a run's id at /members. body: is sent. Raises NetworkError."""
     headers = {"User-Agent": "gossip-sgd", "Accept-Encoding": "gzip", "Content-Type": "application/json"}
-    most = LIST_BYTES_MAX if body is None and not training else ANSWER_BYTES_MAX
+    most = LIST_BYTES_MAX if body is None and not run_id else ANSWER_BYTES_MAX
     try:
-        request = urllib.request.Request(_url(address, key, training), body, headers)
+        request = urllib.request.Request(_url(address, key, run_id), body, headers)
         with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
             is_packed = answer.headers.get("Content-Encoding") == "gzip"
             data = (gzip.GzipFile(fileobj=answer) if is_packed else answer).read(most + 1)
@@ -139,10 +139,10 @@ def _reason(error: urllib.error.HTTPError) -> str:
         return f"answers {error.code} {error.reason}; is this a directory's address?"
 
 
-def _url(address: str, key: str, training: str) -> str:
+def _url(address: str, key: str, run_id: str) -> str:
     parts = urlsplit(address)
-    asked = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": training} if training else {})
-    path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if training else LIST}"
+    asked = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": run_id} if run_id else {})
+    path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if run_id else LIST}"
     return urlunsplit((parts.scheme, parts.netloc, path, urlencode(asked), ""))
 
 

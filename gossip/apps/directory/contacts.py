@@ -1,6 +1,6 @@
-"""Addresses at which a training's members say that they can be reached now: those in its ticket may have gone.
+"""Addresses at which a run's members say that they can be reached now: those in its ticket may have gone.
 
-Anybody can join a published training, so a member's signature would prove nothing, and contacts have none. They change
+Anybody can join a published run, so a member's signature would prove nothing, and contacts have none. They change
 nothing that the owner has signed. A newcomer tries them only after the ticket's own, and checks the experiment it gets.
 """
 
@@ -16,7 +16,7 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, are_addresses
 
 REFRESH_S = 600.0  # between two reports of a member, and two entries of an owner
 KEPT_S = 3 * REFRESH_S
-CONTACTS_MAX = 16  # of one training
+CONTACTS_MAX = 16  # of one run
 
 
 class Contact(msgspec.Struct, frozen=True):
@@ -40,15 +40,15 @@ def read_contacts(text: bytes) -> list[Contact]:
 
 
 class Contacts:
-    """The latest contacts of each training. In memory only: members report them again and again."""
+    """The latest contacts of each run. In memory only: members report them again and again."""
 
     def __init__(self) -> None:
-        self._reported_at: dict[str, dict[Contact, float]] = {}  # by the training's id; the latest last
+        self._reported_at: dict[str, dict[Contact, float]] = {}  # by the run's id; the latest last
 
-    def add(self, training: str, contacts: Iterable[Contact], now: float) -> None:
+    def add(self, run_id: str, contacts: Iterable[Contact], now: float) -> None:
         new = dict.fromkeys(contacts, now)
-        older = [each for each in self._reported_at.get(training, {}).items() if each[0] not in new]
-        self._reported_at[training] = dict([*older, *new.items()][-CONTACTS_MAX:])
+        older = [each for each in self._reported_at.get(run_id, {}).items() if each[0] not in new]
+        self._reported_at[run_id] = dict([*older, *new.items()][-CONTACTS_MAX:])
 
-    def of(self, training: str, now: float) -> list[Contact]:
-        return [contact for contact, at in self._reported_at.get(training, {}).items() if now < at + KEPT_S]
+    def of(self, run_id: str, now: float) -> list[Contact]:
+        return [contact for contact, at in self._reported_at.get(run_id, {}).items() if now < at + KEPT_S]

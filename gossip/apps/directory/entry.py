@@ -1,4 +1,4 @@
-"""An entry of a directory: what its owner says of a training, signed, as one JSON object.
+"""An entry of a directory: what its owner says of a run, signed, as one JSON object.
 
 All of it but `signature` is signed, so a copy is as good as the original, wherever it lies. Keys of later versions are
 kept, and checked with the others.
@@ -51,7 +51,7 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """A training that others may join with `ticket`. Times are Unix times.
+    """A run that others may join with `ticket`. Times are Unix times.
 
     Title and description are anybody's text: show them as text, never as markup.
     """
@@ -63,7 +63,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: Count  # that a member needs
     disk_bytes: Count
     members: Count  # that take part now
-    until: Time | None  # when the training will end; None where nobody can tell yet
+    until: Time | None  # when the run will end; None where nobody can tell yet
     samples_per_s: Rate = 0.0  # to keep up with the median member; slower ones help, too. 0 where it is not known
     upload_bytes_per_s: Rate = 0.0  # likewise
     needs_own_data: bool = False  # members bring data of their own, so not everybody can help
@@ -115,7 +115,7 @@ def read_entry(said: dict[str, Any], now: float) -> Entry:
     except (ValueError, TypeError, RecursionError) as error:
         raise PeerError("unreadable", f"{error}; expected what gossip publish writes") from error
     if entry.id != id_of(entry.owner, entry.swarm):
-        raise PeerError("forged", "its id belongs to another owner's training")
+        raise PeerError("forged", "its id belongs to another owner's run")
     if not is_signed_entry(entry.owner, content, signature):
         raise PeerError("changed", "its owner has not signed it as it is now")
     if entry.expires > now + VALID_MAX_S + CLOCKS_DIFFER_S:

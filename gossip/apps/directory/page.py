@@ -23,12 +23,12 @@ WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 340, 96, 38, 8, 16  # of a curve; the last th
 
 
 def page(entries: Iterable[Entry], now: float) -> str:
-    """The page with the open trainings, first those that need help most."""
+    """The page with the open runs, first those that need help most."""
     there = sorted((each for each in entries if each.expires > now), key=lambda each: -hours_saved(each, now, HOURS))
     more = len(there) - SHOWN_MAX
     cards = "\n".join(_card(each, now) for each in there[:SHOWN_MAX])
     rest = f'<p class="soft">and {more:,} more in the <a href="list">whole list</a></p>' if more > 0 else ""
-    none = "" if there else "<p>No training is open now.</p>"
+    none = "" if there else "<p>No run is open now.</p>"
     style, script = "\n".join(path.read_text(encoding="utf-8") for path in STYLES), SCRIPT.read_text(encoding="utf-8")
     allowed = f"style-src '{_hash(style)}'; script-src '{_hash(script)}'"
     return f"""<!doctype html>
@@ -37,17 +37,17 @@ def page(entries: Iterable[Entry], now: float) -> str:
 <meta charset="utf-8">
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; {allowed}; base-uri 'none'">
 <meta name="viewport" content="width=device-width, initial-scale=1">
-<title>Trainings that you can help</title>
+<title>Training runs that you can help</title>
 <style>{style}</style>
 </head>
 <body>
 <header><span class="home">gossip</span></header>
 <main>
-<h1>Trainings that you can help</h1>
+<h1>Training runs that you can help</h1>
 <p>These neural networks are trained by volunteers, on ordinary computers. Yours can join with one command:</p>
 <div class="command"><code>gossip volunteer ADDRESS-OF-THIS-PAGE</code> <button hidden>Copy</button></div>
 <p class="soft">The command comes with the Python package gossip-sgd. You need no account. Ctrl-C ends it.</p>
-{none}<div class="trainings">
+{none}<div class="runs">
 {cards}
 </div>
 {rest}</main>
@@ -71,14 +71,14 @@ def _card(entry: Entry, now: float) -> str:
     )
     numbers = "".join(f"<div><b>{escape(number)}</b>{what}</div>" for number, what in figures)
     data = f" ({escape(entry.dataset[0].dataset_name)})" if entry.dataset else ""
-    who = "For those with such data of their own." if entry.needs_own_data else "Anybody can help."
+    who = "For people who have such data themselves." if entry.needs_own_data else "Anyone can help."
     return f"""<article class="card">
 <h2 dir="auto">{escape(entry.title)}</h2>
 <p class="said" dir="auto">{escape(entry.description)}</p>
 {_curve(entry.curve)}
 <div class="big">{numbers}</div>
 <p class="soft">{entry.parameters:,} parameters learn {entry.classes:,} classes from {entry.samples:,} samples{data}.
-Needs {entry.memory_bytes / 1e9:.1f} GB of memory and {entry.disk_bytes / 1e9:.1f} GB on the disk.
+Needs {entry.memory_bytes / 1e9:.1f} GB of memory and {entry.disk_bytes / 1e9:.1f} GB of disk space.
 {_speed(entry)}{who}</p>
 </article>"""
 

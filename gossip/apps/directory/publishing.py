@@ -1,4 +1,4 @@
-"""Writes the entry of a running training: what it is, from its experiment; how it goes, from its members."""
+"""Writes the entry of an active run: what it is, from its experiment; how it goes, from its members."""
 
 from __future__ import annotations
 
@@ -84,14 +84,14 @@ class Publisher:
         return _deliver(signed(entry, {}, self._key), places)
 
     def _entry(self, valid_s: float) -> bytes:
-        (swarm, living), now = _look(self._run), time.time()
-        doors = [(member.address, member.key) for member in living if member.address]
+        (swarm, living), now = _survey(self._run), time.time()
+        seeds = [(member.address, member.key) for member in living if member.address]
         accuracies = [member.status.accuracy for member in living if member.status.accuracy >= 0]
         entry = Entry(
             id="",
             title=self._title,
             description=self._description,
-            ticket=ticket_of(self._run, doors, valid_s, now).text(),
+            ticket=ticket_of(self._run, seeds, valid_s, now).text(),
             members=len(living),
             until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
             swarm=swarm_of_run(self._run).swarm_id.hex(),
@@ -111,17 +111,17 @@ class Publisher:
 
 
 def report_members(run: RunFolder, places: Iterable[str]) -> str:
-    """Tell served directories where the members are now, as any member may. Returns the training's id.
+    """Tell served directories where the members are now, as any member may. Returns the run's id.
 
     Raises GossipError, which says where that failed.
     """
-    known = [Contact(member.address, member.key.hex()) for member in _look(run)[1] if member.address]
-    training = id_of(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
-    _at_each(places, lambda place: contacts(place, training, report=known[:CONTACTS_MAX]))
-    return training
+    known = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
+    run_id = id_of(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
+    _at_each(places, lambda place: contacts(place, run_id, report=known[:CONTACTS_MAX]))
+    return run_id
 
 
-def _look(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
+def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     """The swarm's totals and its living members. Raises GossipError where nobody could join."""
     found = swarm_of_run(run)
     if found.permit is None:

@@ -1,4 +1,4 @@
-"""Writes a directory as plain files: its page, its list, and each training's experiment."""
+"""Writes a directory as plain files: its page, its list, and each run's experiment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.observe import strict_json, write_atomically
 
 
 def write(entries: Entries, folder: Path, now: float) -> int:
-    """Returns how many trainings are open. Raises SpecError.
+    """Returns how many runs are open. Raises SpecError.
 
     The files have the addresses that a served directory answers at, so readers need not know which one they ask.
     """

@@ -22,18 +22,18 @@ LIST_BYTES_MAX = 256 << 20  # 10,000 entries take some 40 MB
 FILES_MAX = 20_000  # anybody may send entries to an open directory; its disk must not run full
 
 
-class Kept(NamedTuple):
+class SignedEntry(NamedTuple):
     """A good entry, and its signed text, which is what others get."""
 
     entry: Entry
     text: bytes
 
 
-Entries = dict[str, Kept]  # by id
+Entries = dict[str, SignedEntry]  # by id
 Stamp = tuple[int, int]  # a file's time in ns and size
 
 
-class Shelf:
+class EntryStore:
     """A directory's folder."""
 
     def __init__(self, folder: Path) -> None:
@@ -45,7 +45,7 @@ class Shelf:
         self._files: dict[str, tuple[Stamp, Entries]] = {}
         self._lock = threading.Lock()
 
-    def look(self, now: float) -> list[str]:
+    def rescan(self, now: float) -> list[str]:
         """Read what has changed. Returns a line for each entry that was refused. Raises SpecError."""
         refused: list[str] = []
         with self._lock:
@@ -88,11 +88,11 @@ class Shelf:
         with self._lock:
             known = self.entries.get(entry.id)
             if known is not None and known.entry.made > entry.made:
-                raise PeerError("old", "a later one of the same training is here")
+                raise PeerError("old", "a later one of the same run is here")
             name = f"{entry.id}.json"
             if name not in self._files and len(self._files) >= FILES_MAX:
                 raise SpecError(f"this directory is full: it has {FILES_MAX:,} entries")
-            kept = Kept(entry, as_json(said))
+            kept = SignedEntry(entry, as_json(said))
             try:
                 write_atomically(self.folder / name, kept.text)
                 stat = (self.folder / name).stat()
@@ -118,7 +118,7 @@ def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source:
     for each in said:
         try:
             entry = read_entry(each, now)
-            add_latest(found, {entry.id: Kept(entry, as_json(each))})
+            add_latest(found, {entry.id: SignedEntry(entry, as_json(each))})
             refuse_expired(entry, now)
         except PeerError as error:
             name = source if len(said) == 1 and source else str(each.get("id"))[:32]
@@ -132,7 +132,7 @@ def open_list(entries: Entries, now: float) -> bytes:
 
 
 def add_latest(found: Entries, others: Entries) -> None:
-    """Of two entries of one training the later one counts."""
+    """Of two entries of one run the later one counts."""
     for name, kept in others.items():
         if name not in found or kept.entry.made > found[name].entry.made:
             found[name] = kept

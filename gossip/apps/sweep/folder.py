@@ -20,7 +20,7 @@ from gossip.runs import RunLock
 from gossip.util.text import parse_json
 
 Record = dict[str, Any]
-"""One ended trial: trial, point, seed, end, accuracy, loss, samples, seconds, why, looks."""
+"""One ended trial: trial, point, seed, end, accuracy, loss, samples, seconds, why, looks (all its accuracies)."""
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from gossip.apps.sweep.ranking import Progress, Row, progress_of, ranking
 from gossip.apps.sweep.trials import Trial
 from gossip.process.processes import on_signals
 
-LOOK_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it to stop
+POLL_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it to stop
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class Sweep:
                 while (self._waiting or self.pool.busy) and not self.stopped_by:
                     while self._waiting and self.pool.has_room:
                         self._begin(self._waiting.popleft())
-                    for trial, message in self.pool.read(LOOK_EVERY_S):
+                    for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
             finally:
                 for trial in self.pool.busy:  # interrupted trials are not saved

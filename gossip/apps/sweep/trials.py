@@ -71,7 +71,7 @@ def base_from_json(found: Mapping[str, Any]) -> Base:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One training. number: that of its row, from 1; trials that differ only in their seed share a row."""
+    """One run of a sweep. number: that of its row, from 1; trials that differ only in their seed share a row."""
 
     number: int
     point: Point

@@ -1,1 +1,1 @@
-"""Lends this machine to trainings of others, while nobody here needs it."""
+"""Lends this machine to other people's runs while nobody here needs it."""

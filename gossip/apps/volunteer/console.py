@@ -1,4 +1,4 @@
-"""Shows what a guest does: on a terminal in one line that changes, elsewhere in a line for each change of its work."""
+"""Shows a volunteer's status: as one updating line on a terminal, elsewhere as a line per change of state."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ import time
 from pathlib import Path
 
 from gossip.apps.volunteer.notice import write_notice
-from gossip.apps.volunteer.status import Doing
+from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.observe import strict_json
 from gossip.ui.streams import printable
 
 CLEAR = "\r\x1b[K"
 
 
-class GuestConsole:
-    """as_json: print an object for each change instead, for programs. folder: where the board finds the line."""
+class StatusConsole:
+    """as_json: print an object for each change instead, for programs. folder: where the board finds the status."""
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
         self._folder, self._noted = folder, ""
         self._as_json, self._is_live = as_json, sys.stdout.isatty() and not as_json
         self._shown = ""  # the last line
-        self._work: tuple[str, ...] = ()  # what it was about
+        self._topic: tuple[str, ...] = ()  # its state, title and reason
 
-    def show(self, doing: Doing) -> None:
-        """Print it, where that says anything new."""
-        line, work = printable(doing.line()), (doing.state, doing.title, doing.why)
+    def show(self, status: VolunteerStatus) -> None:
+        """Print the status if it has changed."""
+        line, topic = printable(status.line()), (status.state, status.title, status.why)
         if self._folder is not None and line != self._noted:
             self._noted = line
             write_notice(self._folder, line)
-        if line == self._shown or not (self._is_live or self._as_json or work != self._work):
+        if line == self._shown or not (self._is_live or self._as_json or topic != self._topic):
             return
-        self._shown, self._work = line, work
+        self._shown, self._topic = line, topic
         if self._as_json:
-            print(strict_json({"t": round(time.time(), 3), **doing.event()}), flush=True)
+            print(strict_json({"t": round(time.time(), 3), **status.event()}), flush=True)
         elif self._is_live:
             print(CLEAR + line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
         else:
             print(line, flush=True)
 
     def say(self, line: str) -> None:
-        """A message that stays, above the line."""
+        """Print a message above the status line."""
         print(f"{CLEAR if self._is_live else ''}{printable(line)}", file=sys.stderr, flush=True)
         if self._is_live:
             print(self._shown[: shutil.get_terminal_size().columns - 1], end="", flush=True)

@@ -1,4 +1,4 @@
-"""Hours of the day in which a guest may work, such as 22-7."""
+"""Hours of the day in which a volunteer may train, such as 22-7."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TIME = r"(\d{1,2})(?::(\d{2}))?"
 
 
 class Hours(NamedTuple):
-    """From one time of day to another, over midnight where the second is the earlier one."""
+    """From one time of day to another, across midnight if the second is the earlier one."""
 
     begin: time
     end: time

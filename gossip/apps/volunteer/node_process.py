@@ -1,4 +1,4 @@
-"""One node that a guest runs: starts it below all other programs, follows its events, and has it leave."""
+"""A volunteer's node process: starts it at the lowest priority, follows its events, and stops it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from typing import NamedTuple
 import psutil
 
 from gossip.apps.volunteer.power_and_network import FULL_REPORTS
-from gossip.apps.volunteer.priority import Share, give_time_to_leave, keep_to, take_last_place
-from gossip.apps.volunteer.runs import Training
+from gossip.apps.volunteer.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
+from gossip.apps.volunteer.runs import OpenRun
 from gossip.apps.volunteer.status import State
-from gossip.apps.volunteer.traffic import Book, Meter
+from gossip.apps.volunteer.traffic import Meter, TrafficLog
 from gossip.history import Event
 from gossip.net.join import ADVICE
 from gossip.process.attached import AttachedProcesses, tell
@@ -26,120 +26,120 @@ from gossip.process.processes import error_in, last_lines
 
 LEAVE_WITHIN_S = 15.0  # a node needs two seconds and the time to write its model; a killed one loses a minute's work
 GOODBYE_S = 0.5  # for its last messages to be sent
-LONELY_S = 600.0
-# For a node that resumes without a ticket and meets nobody: its training may have ended or moved while it was away.
+ALONE_S = 600.0  # without any peer, after which the run counts as lost
+# For a node that resumes without a ticket and meets nobody: its run may have ended or moved while it was away.
 UNMET_S = 30.0
 FINISHED_BEFORE = 3  # exit status where the run in the folder is over
 
 
 class Launch(NamedTuple):
-    """How a guest starts its nodes."""
+    """How the supervisor starts its nodes."""
 
-    words: tuple[str, ...] = ()  # more options of `gossip node`
-    is_last: bool = True  # at the lowest priority
+    options: tuple[str, ...] = ()  # more options of `gossip node`
+    has_lowest_priority: bool = True
     prefix: tuple[str, ...] = ()  # a program that runs the command after it
 
 
-class Work:
-    """A node at a training. Its process ends with ours, however that ends."""
+class NodeProcess:
+    """The node that trains in one run. Its process ends with ours, however that ends."""
 
     def __init__(
         self,
-        training: Training,
+        run: OpenRun,
         processes: AttachedProcesses,
-        run: Path,
+        run_dir: Path,
         *,
         cores: float,
-        book: Book,
+        traffic_log: TrafficLog,
         root: Path,
         launch: Launch,
         is_patient: bool = True,
     ) -> None:
-        """run: its folder, which is resumed where it is there. is_patient: see UNMET_S. Raises OSError."""
-        self.training = training
+        """run_dir: the node's folder; it resumes if that exists. is_patient: see UNMET_S. Raises OSError."""
+        self.run = run
         self.samples = self.exchanges = self.members = 0
-        self.is_in = False  # whether it trains
-        self.is_paused = False  # by the training's owner
+        self.is_training = False
+        self.is_paused = False  # by the run's owner
         self.began_at = time.monotonic()
-        self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our line, by its latest reports
-        self._patience_s = LONELY_S if is_patient else UNMET_S
-        self.why_left = ""  # "": it goes on
+        self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our connection, in its latest reports
+        self._patience_s = ALONE_S if is_patient else UNMET_S
+        self.why_left = ""  # "" until it is asked to leave
         self.result: Event = {}
-        self._company_at = 0.0  # when it last knew of another member
-        self._log, self._book, self._end_at = run.with_suffix(".log"), book, 0.0
-        command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run)]
-        command += launch.words
-        command += ["--join", "-"] if training.ticket else []
-        self._process = processes.start(training.id, command, self._log, threads=max(1, round(cores)), own_session=True)
+        self._peer_seen_at = 0.0  # when it last knew of another member
+        self._log, self._traffic_log, self._end_at = run_dir.with_suffix(".log"), traffic_log, 0.0
+        command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
+        command += launch.options
+        command += ["--join", "-"] if run.ticket else []
+        self._process = processes.start(run.id, command, self._log, threads=max(1, round(cores)), own_session=True)
         self.pid = self._process.pid
         process = psutil.Process(self.pid)
-        keep_to(process, cores)
-        if launch.is_last:
-            take_last_place(process)
-        self._share, self._meter = Share(process, cores), Meter(process, root)
-        if training.ticket:  # through standard input, so that no list of processes shows it
-            tell(self._process, training.ticket.encode())
+        limit_cores(process, cores)
+        if launch.has_lowest_priority:
+            set_lowest_priority(process)
+        self._throttle, self._meter = CpuThrottle(process, cores), Meter(process, root)
+        if run.ticket:  # through standard input, so that no list of processes shows it
+            tell(self._process, run.ticket.encode())
 
     def on_event(self, event: Event) -> None:
-        self._book.add(self._meter.on_event(event), date.today())
+        self._traffic_log.add(self._meter.on_event(event), date.today())
         match event["event"]:
             case "status":
-                self.is_in = event["phase"] in ("training", "settling", "paused")
+                self.is_training = event["phase"] in ("training", "settling", "paused")
                 self.is_paused = event["phase"] == "paused"
                 self.queues_s.append(event.get("queue_s", 0.0))
                 if event["members"] > 1:
-                    self._patience_s = LONELY_S
+                    self._patience_s = ALONE_S
                 if event["members"] > 1 or not self.members:
-                    self._company_at = time.monotonic()
+                    self._peer_seen_at = time.monotonic()
                 self.samples, self.members = event["samples"], event["members"]
                 self.exchanges = event["exchanges"] + event["exchanges_answered"]
             case "finished":
                 self.result = event  # all is saved: Python's own end may take seconds where others need the processor
                 self._end_at = min(self._end_at, time.monotonic() + GOODBYE_S)
 
-    def look(self) -> None:
-        """Called some times a second."""
-        self._book.add(self._meter.look(), date.today())
+    def poll(self) -> None:
+        """Count its traffic, and kill it if it is late in leaving. Call this several times a second."""
+        self._traffic_log.add(self._meter.poll(), date.today())
         if self.why_left and time.monotonic() > self._end_at:
             self._process.kill()
 
-    def hold_back(self) -> float:
+    def throttle(self) -> float:
         """Keep it to its share of the cores. Returns in how many seconds that is due again."""
-        return self._share.look(time.monotonic())
+        return self._throttle.poll(time.monotonic())
 
     def leave(self, why: str) -> None:
         """Ask it to save and leave; where that takes too long it is killed. A second call does nothing."""
         if not self.why_left:
             self.why_left, self._end_at = why, time.monotonic() + LEAVE_WITHIN_S
-            self._share.end()
+            self._throttle.end()
             give_time_to_leave(self.pid)
             with contextlib.suppress(ProcessLookupError):  # it has just ended
-                os.killpg(self.pid, signal.SIGTERM)  # those that compile for it, too
+                os.killpg(self.pid, signal.SIGTERM)  # and its compiler processes
 
     def per_s(self) -> float:
-        """Bytes that pass in a second."""
+        """Its traffic in bytes per second."""
         return self._meter.per_s()
 
     @property
     def state(self) -> State:
         if self.why_left:
             return "leaving"
-        return "paused" if self.is_paused else "training" if self.is_in else "joining"
+        return "paused" if self.is_paused else "training" if self.is_training else "joining"
 
     @property
-    def is_lonely(self) -> bool:
-        """Whether nobody else has been there for long: the training is over, or lost."""
-        return self.members == 1 and time.monotonic() > self._company_at + self._patience_s
+    def is_alone(self) -> bool:
+        """Whether it has had no peer for so long that the run must be over or lost."""
+        return self.members == 1 and time.monotonic() > self._peer_seen_at + self._patience_s
 
     @property
     def is_over(self) -> bool:
-        """Whether the training has reached its end; known once the process has ended."""
+        """Whether the run has reached its end; known once the process has ended."""
         return self.result.get("outcome") == "finished" or self._process.returncode == FINISHED_BEFORE
 
-    def last_words(self) -> str:
+    def exit_reason(self) -> str:
         """Why it has ended by itself, in one sentence."""
         lines = last_lines(self._log)
         why = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
-        if self.training.entry_id:  # whoever came by a directory knows no member to ask
+        if self.run.entry_id:  # a volunteer who came through a directory knows no member to ask
             why = why.partition(ADVICE.removeprefix("."))[0]
         return why or f"its node ended with exit status {self._process.returncode}"

@@ -1,4 +1,4 @@
-"""Keeps a guest's line in a file, from which the board shows it."""
+"""Keeps a volunteer's status line in a file, from which the board shows it."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from pathlib import Path
 
 from gossip.runs.pidfile import running_pid
 
-NAME = "doing.txt"
+NAME = "status.txt"
 
 
 def write_notice(folder: Path, line: str) -> None:
-    """Without waiting for the disk: the guest's loop has to see a key press in time."""
+    """Does not sync to disk: the supervisor has to see a key press in time."""
     new = folder / f".{NAME}"
-    with contextlib.suppress(OSError):  # a full disk does not stop a guest
+    with contextlib.suppress(OSError):  # a full disk does not stop a volunteer
         new.write_text(line, encoding="utf-8")
         new.replace(folder / NAME)
 
 
 def read_notice(folder: Path) -> str:
-    """The line of the guest that runs in this folder; "" where none does."""
+    """The status line of the supervisor that runs in this folder; "" if there is none."""
     try:
         return (folder / NAME).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""
     except OSError:

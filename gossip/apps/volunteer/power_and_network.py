@@ -1,6 +1,6 @@
-"""What a guest has to know of the machine and its line: battery, metered connections, and how full the line is.
+"""Reads the machine's power and network state: battery, metered connection, saturated connection.
 
-Each question is one function, which reads files or asks a bus. None is an answer, too: it cannot be known here.
+Each question is one function, which reads files or calls a bus. None means that this machine cannot tell.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from gossip.apps.volunteer.dbus import Call, get
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"
 METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
-# In our own line, before each packet leaves. A node keeps its own queue at a quarter of that, so others fill the line.
+# Queueing delay of our own connection. A node keeps its own queue at a quarter of this, so the rest is other traffic.
 FULL_S = 0.5
 # Reports in a row, one a second. One late answer of a busy peer shows in three (VOTES_S in queueing_delay.py).
 FULL_REPORTS = 5
@@ -26,7 +26,7 @@ def on_battery(root: Path) -> bool | None:
     supplies = [
         {name: _word(path / name) for name in ("type", "scope", "online", "status")} for path in folder.iterdir()
     ]
-    own = [supply for supply in supplies if supply["scope"] != "Device"]  # that of a mouse says nothing
+    own = [supply for supply in supplies if supply["scope"] != "Device"]  # ignore a mouse's battery
     if any(supply["type"] != "Battery" and supply["online"] == "1" for supply in own):
         return False
     return any(supply["type"] == "Battery" and supply["status"] == "Discharging" for supply in own)
@@ -41,7 +41,7 @@ def is_metered(call: Call) -> bool | None:
 
 
 def is_full(queues_s: Sequence[float]) -> bool:
-    """Whether others need all of our line. queues_s: its queueing delay in a node's last FULL_REPORTS reports."""
+    """Whether other traffic saturates our connection. queues_s: queueing delay in the last FULL_REPORTS reports."""
     return len(queues_s) >= FULL_REPORTS and min(queues_s) >= FULL_S
 
 

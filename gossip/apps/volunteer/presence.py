@@ -1,4 +1,4 @@
-"""When a person last used this machine: by what was typed, never by how busy the processor is.
+"""When a person last used this machine: judged by input, never by CPU load.
 
 Each question is one function: seconds since the last input, or None where its source cannot tell. Desktops know about
 keyboard and mouse, but none of these sources is there on every machine.
@@ -61,13 +61,13 @@ def since_idle_hint(call: Call, now: float) -> float | None:
 
 
 class Presence:
-    """Asks all of them, and goes by the latest input."""
+    """Asks all sources, and takes the latest input."""
 
     def __init__(self, root: Path, runtime: Path, system: Call, session: Call) -> None:
         """root: where dev and tmp are. runtime: the user's folder of sockets. system, session: the two buses."""
         self._root, self._runtime, self._system, self._session = root, runtime, system, session
         self._notice = IdleNotice(runtime, IDLE_AFTER_S)
-        self.sees_desktop = False  # whether anybody has told of a keyboard and a mouse
+        self.sees_desktop = False  # whether any source reports keyboard and mouse input
 
     def since_input(self, now: float) -> float | None:
         """Seconds; None where nothing here can tell. now: unix seconds."""

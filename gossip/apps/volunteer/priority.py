@@ -14,13 +14,13 @@ LOWEST = 19
 SLICE_MIN_S = 0.001  # a clock that has not quite moved on is asked again
 
 
-def keep_to(process: psutil.Process, cores: float) -> None:
+def limit_cores(process: psutil.Process, cores: float) -> None:
     """Let a process, and the threads that it will start, run on so many cores, rounded up."""
     with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
         process.cpu_affinity(process.cpu_affinity()[: math.ceil(cores)])
 
 
-def take_last_place(process: psutil.Process) -> None:
+def set_lowest_priority(process: psutil.Process) -> None:
     """Let a process run only when nobody else wants to.
 
     Called before it has threads: those that it starts inherit all this. Linux compares priorities only within a session
@@ -37,9 +37,9 @@ def take_last_place(process: psutil.Process) -> None:
 
 
 def give_time_to_leave(pid: int) -> None:
-    """Let a process in the last place share busy cores with other sessions again, so that its memory is soon free.
+    """Let a process of the lowest priority share busy cores with other sessions again, so that its memory is soon free.
 
-    Of all that `take_last_place` does, only this can be undone without privileges.
+    Of all that `set_lowest_priority` does, only this can be undone without privileges.
     """
     with contextlib.suppress(OSError, AttributeError):  # not on this system, or it has ended
         _nice_session(pid, 0)
@@ -50,30 +50,30 @@ def _nice_session(pid: int, nice: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(f"{nice}", encoding="ascii")
 
 
-class Share:
-    """Holds a process to a part of its cores, where that is no whole number: it stands still for a part of each second.
+class CpuThrottle:
+    """Limits a process to a fractional number of cores, by suspending it for part of each second.
 
     Other members notice nothing: they wait for more than two seconds before they suspect that one is dead.
     """
 
     def __init__(self, process: psutil.Process, cores: float) -> None:
-        self._process, self._part, self._is_still = process, cores / math.ceil(cores), False
+        self._process, self._part, self._is_suspended = process, cores / math.ceil(cores), False
 
-    def look(self, now: float) -> float:
-        """Stop it or let it go on. Returns in how many seconds that is due again. now: seconds, monotonic."""
+    def poll(self, now: float) -> float:
+        """Suspend or continue it. Returns in how many seconds that is due again. now: seconds, monotonic."""
         if self._part == 1.0:
             return math.inf
         into = now % 1.0
         self._hold(into >= self._part)
-        return max(SLICE_MIN_S, (1.0 if self._is_still else self._part) - into)
+        return max(SLICE_MIN_S, (1.0 if self._is_suspended else self._part) - into)
 
     def end(self) -> None:
-        """Let it go on for good: it is to save and leave."""
+        """Stop throttling, so that it can save and leave."""
         self._part = 1.0
         self._hold(False)
 
-    def _hold(self, is_still: bool) -> None:
-        if is_still != self._is_still:
-            self._is_still = is_still
+    def _hold(self, is_suspended: bool) -> None:
+        if is_suspended != self._is_suspended:
+            self._is_suspended = is_suspended
             with contextlib.suppress(psutil.Error):  # it has ended
-                self._process.send_signal(signal.SIGSTOP if is_still else signal.SIGCONT)
+                self._process.send_signal(signal.SIGSTOP if is_suspended else signal.SIGCONT)

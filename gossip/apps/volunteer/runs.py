@@ -1,4 +1,4 @@
-"""The trainings that a guest may help: which are offered, which it has begun, and which it helps most."""
+"""The runs that a volunteer may help: which are offered, which it has joined, and which it helps most."""
 
 from __future__ import annotations
 
@@ -23,8 +23,11 @@ NAME_MAX = 255  # characters of a folder's name; tickets are often longer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
-    """id: of its swarm, 16 hex digits. ticket: "" where only the folder here knows its members."""
+class OpenRun:
+    """A run that this machine may join.
+
+    id: of its swarm, 16 hex digits. ticket: "" where only the folder here knows its members.
+    """
 
     id: str
     title: str
@@ -37,15 +40,15 @@ class Training:
     is_over: bool = False  # for this machine: it has ended, or its owner has banned us
 
 
-def offered(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[Training]:
+def offered(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[OpenRun]:
     """What a directory lists, or the one that a ticket names. Raises GossipError, one sentence.
 
-    address: a directory's, or its folder, or a ticket. Trainings to which each member brings data of its own are left
+    address: a directory's, or its folder, or a ticket. Runs to which each member brings data of its own are left
     out. say: is told of entries that cannot be trusted.
     """
     if not is_directory(address):
         swarm = parse_ticket(address).swarm_id.hex()
-        return [Training(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
+        return [OpenRun(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
     found, now = [], time.time()
     for entry in trainings(address, key, say):
         saved = hours_saved(entry, now, HOURS)
@@ -54,81 +57,77 @@ def offered(address: str, key: str = "", say: Callable[[str], None] | None = Non
                 known = {name: getattr(entry, name) for name in ("title", "ticket", "memory_bytes", "disk_bytes")}
                 swarm = parse_ticket(entry.ticket).swarm_id.hex()
                 known |= {"entry_id": entry.id, "experiment_sha256": entry.experiment_sha256}
-                found.append(Training(id=swarm, hours_saved=saved, **known))
+                found.append(OpenRun(id=swarm, hours_saved=saved, **known))
     return found
 
 
 def is_directory(address: str) -> bool:
-    """Whether it is meant for a directory's, and not for a ticket."""
+    """Whether this is a directory's address rather than a ticket."""
     return re.fullmatch(r"\S*[./:]\S*", address) is not None or (0 < len(address) < NAME_MAX and Path(address).is_dir())
 
 
 def source_of(address: str) -> str:
-    """What tells the trainings of one address from others: without a key, and for a ticket its swarm."""
+    """Identifies where runs were found: a directory's address without its key, or a ticket's swarm id."""
     return address.partition("?")[0] if is_directory(address) else parse_ticket(address).swarm_id.hex()
 
 
-def choose(ready: Iterable[Training], begun: Iterable[Training], memory: int, disk: int) -> Training | None:
-    """The one that this machine has begun, else of those for which it has room the one that it helps most.
+def choose(ready: Iterable[OpenRun], begun: Iterable[OpenRun], memory: int, disk: int) -> OpenRun | None:
+    """Of the runs that fit, one that this machine has joined before, or else the one that it helps most.
 
     memory, disk: free bytes.
     """
-    earlier = {training.id for training in begun}
-    fitting = [
-        training
-        for training in ready
-        if training.memory_bytes <= memory and (training.disk_bytes <= disk or training.id in earlier)
-    ]
-    return max(fitting, key=lambda training: (training.id in earlier, training.hours_saved), default=None)
+    earlier = {run.id for run in begun}
+    fitting = [run for run in ready if run.memory_bytes <= memory and (run.disk_bytes <= disk or run.id in earlier)]
+    return max(fitting, key=lambda run: (run.id in earlier, run.hours_saved), default=None)
 
 
-def room_missing(trainings: Iterable[Training], memory: int, disk: int) -> str:
-    """What to free for the one that lacks least, in words."""
-    smallest = min(trainings, key=lambda each: max(each.memory_bytes - memory, 0) + max(each.disk_bytes - disk, 0))
+def room_missing(runs: Iterable[OpenRun], memory: int, disk: int) -> str:
+    """What the user has to free for the run that comes closest to fitting."""
+    smallest = min(runs, key=lambda each: max(each.memory_bytes - memory, 0) + max(each.disk_bytes - disk, 0))
     lacks = {"memory": smallest.memory_bytes - memory, "disk space": smallest.disk_bytes - disk}
     return " and ".join(f"free {size / 1e9:.1f} GB of {what}" for what, size in lacks.items() if size > 0)
 
 
-class Folder:
-    """Where guests keep their runs: ID/ with the node's own files, ID.json with what we know of it, and ID.log."""
+class RunStore:
+    """A volunteer's runs on disk: ID/ with the node's own files, ID.json with what we know of it, and ID.log."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def run(self, training: Training) -> Path:
-        return self.path / training.id
+    def path_of(self, run: OpenRun) -> Path:
+        return self.path / run.id
 
-    def show_title(self, training: Training) -> None:
+    def show_title(self, run: OpenRun) -> None:
         """On the board, as the run's note: its name is only an id."""
         with contextlib.suppress(OSError):
-            if not marks(self.run(training)).get("note"):
-                mark(self.run(training), note=training.title)
+            if not marks(self.path_of(run)).get("note"):
+                mark(self.path_of(run), note=run.title)
 
-    def forget_unless_trained(self, training: Training) -> None:
-        if not RunFolder(self.run(training)).checkpoints.paths():
-            shutil.rmtree(self.run(training), ignore_errors=True)
+    def forget_unless_trained(self, run: OpenRun) -> None:
+        if not RunFolder(self.path_of(run)).checkpoints.paths():
+            shutil.rmtree(self.path_of(run), ignore_errors=True)
 
-    def has_joined(self, training: Training) -> bool:
-        return (self.run(training) / "run.json").is_file()
+    def has_joined(self, run: OpenRun) -> bool:
+        return (self.path_of(run) / "run.json").is_file()
 
-    def keep(self, training: Training, source: str, *, is_over: bool = False) -> None:
-        """Remember a training, without its ticket: that is a password, and the run's own folder replaces it.
+    def keep(self, run: OpenRun, source: str, *, is_over: bool = False) -> None:
+        """Remember a run, without its ticket: that is a password, and the run's own folder replaces it.
 
         source: `source_of` the address where it was found. Raises SpecError.
         """
-        known = asdict(training) | {"ticket": "", "is_over": is_over, "source": source}
-        path = self.path / f"{training.id}.json"
+        known = asdict(run) | {"ticket": "", "is_over": is_over, "source": source}
+        path = self.path / f"{run.id}.json"
         try:
             write_atomically(path, strict_json(known).encode(), mode=0o600)
         except OSError as error:
             raise SpecError(f"{path}: cannot be written ({error.strerror}); make room there") from error
 
-    def begun(self, source: str) -> list[Training]:
-        """Those of this source that this machine has joined before, the latest first."""
+    def begun(self, source: str) -> list[OpenRun]:
+        """The runs from this source that this machine has joined before, the latest first."""
         found = []
         for path in sorted(self.path.glob("*.json"), key=lambda path: path.stat().st_mtime, reverse=True):
             with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):  # damaged
                 known = json.loads(path.read_text(encoding="utf-8"))
                 if known.pop("source") == source:
-                    found.append(Training(**known))
-        return [training for training in found if self.has_joined(training)]
+                    found.append(OpenRun(**known))
+        return [run for run in found if self.has_joined(run)]

@@ -1,4 +1,4 @@
-"""What somebody who lends a machine has asked for: read from options, and kept for the service that --install makes."""
+"""A volunteer's settings: read from options, and saved for the service that --install creates."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from gossip.apps.volunteer.hours import hours_of
-from gossip.apps.volunteer.pause_policy import Wishes
+from gossip.apps.volunteer.pause_policy import Limits
 from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
 from gossip.errors import SpecError
 from gossip.observe import strict_json, write_atomically
@@ -34,7 +34,7 @@ class Settings:
     listen: str = ""
     priority: str = ""
 
-    def wishes(self) -> Wishes:
+    def limits(self) -> Limits:
         """Raises SpecError, which names the option."""
         name = ""
         try:
@@ -53,7 +53,7 @@ class Settings:
             hours = hours_of(self.hours) if self.hours else None
         except SpecError as error:
             raise SpecError(f"{name} {error}") from error
-        return Wishes(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
+        return Limits(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
 
     def keep(self, folder: Path) -> None:
         """For its owner only: a ticket is a password. Raises SpecError."""
@@ -69,7 +69,7 @@ def kept_settings(folder: Path) -> Settings:
     try:
         return Settings(**json.loads(_file(folder).read_text(encoding="utf-8")))
     except FileNotFoundError as error:
-        raise SpecError("expected the address of a directory of trainings, https://..., or a ticket") from error
+        raise SpecError("expected the address of a directory of runs, https://..., or a ticket") from error
     except (OSError, ValueError, TypeError) as error:
         raise SpecError(f"{_file(folder)}: cannot be read; repeat gossip volunteer ADDRESS --install") from error
 

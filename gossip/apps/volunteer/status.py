@@ -1,4 +1,4 @@
-"""What a guest does, for whom, and what came of it: one line for a person, one object for a program."""
+"""A volunteer's status: one line for a person, one JSON object for a program."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ MEGABYTE = 1e6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Doing:
-    """title: the training's. samples, exchanges: what this machine has added to it. Bytes: in this month."""
+class VolunteerStatus:
+    """title: the run's. samples, exchanges: what this machine has added to it. Bytes: in this month."""
 
     state: State = "looking"
     title: str = ""
@@ -21,7 +21,7 @@ class Doing:
     exchanges: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    why: str = ""  # nothing is trained
+    why: str = ""  # the reason for a pause
     until: str = ""
 
     def line(self) -> str:
@@ -35,19 +35,19 @@ class Doing:
         others = self.members - 1
         match self.state:
             case "looking":
-                return "looks for a training that this machine can help"
+                return "searching for a run that this machine can help"
             case "joining":
-                return f'joins "{self.title}"'
+                return f'joining "{self.title}"'
             case "training":
-                return f'trains "{self.title}" ' + (f"with {counted(others, 'other')}" if others > 0 else "alone")
+                return f'training "{self.title}" ' + (f"with {counted(others, 'other')}" if others > 0 else "alone")
             case "paused":
-                return f'waits: the owner has paused "{self.title}"'
+                return f'waiting: the owner has paused "{self.title}"'
             case "leaving":
-                return f"makes way: {self.why}"
+                return f"leaving: {self.why}"
             case "over":
                 return f'"{self.title}" is over: thank you'
             case _:
-                return f"rests until {self.until}: {self.why}"
+                return f"paused until {self.until}: {self.why}"
 
     def _added(self) -> str:
         if not self.samples:
@@ -60,7 +60,7 @@ class Doing:
 
 
 def rounded(number: float) -> int:
-    """The number with its first two digits: 48,000 for 47,950."""
+    """The number to two significant digits: 48,000 for 47,950."""
     return round(number, 1 - math.floor(math.log10(number))) if number >= 100 else round(number)  # type: ignore[return-value]
 
 

@@ -1,4 +1,4 @@
-"""Counts what guests have sent and received, over restarts, and says when a cap is reached."""
+"""Counts what a volunteer has sent and received, across restarts, and says when a cap is reached."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from gossip.observe import strict_json, write_atomically
 from gossip.spec.units import bytes_of
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
-STOP_S = 3.0  # what may still pass while a node is asked to leave, and leaves
-SPARE = 0.002  # of a cap, for what nobody foresees
-BEGIN = 0.02  # of a cap has to be left, or joining alone would take it
+STOP_S = 3.0  # seconds of traffic that a node may still cause while it leaves
+SPARE = 0.002  # share of a cap that is kept as a margin
+BEGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
 CAP_MIN = 5e6  # bytes
 KEPT_DAYS = 62
 WRITE_EVERY_S = 10.0
@@ -29,13 +29,13 @@ UNWRITTEN_MAX = 10_000_000  # bytes that a power cut may forget
 
 
 class Cap(NamedTuple):
-    """What may pass, both ways together, since a provider counts both."""
+    """A traffic limit on both directions together, since providers count both."""
 
     bytes: float
     period: Literal["month", "day"]
 
     def next_begin(self, today: date) -> datetime:
-        """When it counts anew."""
+        """When the next period starts."""
         first = (
             today + timedelta(days=1)
             if self.period == "day"
@@ -56,7 +56,7 @@ def cap_of(text: str) -> Cap:
 
 
 class Used(NamedTuple):
-    """Bytes over the line, packet headers included."""
+    """Bytes on the wire, packet headers included."""
 
     sent: int = 0
     received: int = 0
@@ -69,11 +69,11 @@ class Used(NamedTuple):
         return Used(self.sent + other.sent, self.received + other.received)
 
 
-class Book:
-    """A file with what has passed on each day."""
+class TrafficLog:
+    """The traffic of each day, kept in a file."""
 
     def __init__(self, path: Path) -> None:
-        """A damaged file is begun anew. Raises SpecError where it cannot be read."""
+        """A damaged file is set aside. Raises SpecError where it cannot be read."""
         self._path, self._write_at, self._unwritten = path, 0.0, 0
         self._days: dict[str, Used] = {}
         try:
@@ -97,7 +97,7 @@ class Book:
             self.write()
 
     def of(self, period: Literal["month", "day"], today: date) -> Used:
-        """What has passed in the month or on the day."""
+        """The traffic of this month or day."""
         begin = str(today)[: 7 if period == "month" else 10]
         total = Used()
         for day, used in self._days.items():
@@ -106,7 +106,7 @@ class Book:
         return total
 
     def write(self) -> None:
-        """A full disk does not stop a guest: it counts on in memory."""
+        """A full disk does not stop a volunteer: counting continues in memory."""
         self._write_at, self._unwritten = time.monotonic() + WRITE_EVERY_S, 0
         self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
         with contextlib.suppress(OSError):
@@ -124,8 +124,8 @@ class Meter:
         self._recent: deque[tuple[float, int]] = deque(maxlen=5)  # (when, bytes since the one before)
 
     def on_event(self, event: Event) -> Used:
-        """What is new with this event."""
-        if event["event"] == "started" and self._has_status:  # the owner has taken the swarm back: it counts anew
+        """The traffic since the previous event."""
+        if event["event"] == "started" and self._has_status:  # after a rollback the node counts from 0
             self._counted = Used()
         if "line_sent" not in event:
             return Used()
@@ -136,10 +136,10 @@ class Meter:
         self._recent.append((float(event["t"]), new.both))
         return new
 
-    def look(self) -> Used:
-        """What is new while a node prepares. It downloads data then, and says nothing yet.
+    def poll(self) -> Used:
+        """The new traffic while a node prepares, when it downloads data but reports nothing yet.
 
-        That is what it writes, if as much has come to this machine: at most.
+        Estimated as what the node writes, but no more than this machine's network devices have counted.
         """
         if self._has_status:
             return Used()
@@ -153,6 +153,6 @@ class Meter:
         return Used()
 
     def per_s(self) -> float:
-        """The most that has passed lately, in bytes a second."""
+        """The highest recent rate, in bytes per second."""
         pairs = zip(self._recent, list(self._recent)[1:], strict=False)
         return max((new / max(0.1, at - before) for (before, _), (at, new) in pairs), default=0.0)

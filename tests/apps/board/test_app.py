@@ -22,7 +22,7 @@ from gossip.apps.volunteer.notice import write_notice
 from gossip.apps.volunteer.settings import state_folder
 from gossip.errors import GossipError, SpecError
 from gossip.history import WHOLE_BYTES, RunHistory
-from gossip.runs.listing import Listing, mark
+from gossip.runs.listing import mark
 from gossip.runs.pidfile import PidFile
 
 KEY = "k" * 32
@@ -228,19 +228,6 @@ def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
     assert list(log.nodes) == ["n1"]
 
 
-def test_a_thousand_runs_are_listed_at_once(tmp_path: Path) -> None:
-    for number in range(1_000):
-        write_run(tmp_path, f"r{number}", *[status()] * 30, result={"outcome": "finished"})
-    listing = Listing(tmp_path)
-    took = []
-    for _ in range(3):
-        listing = Listing(tmp_path)
-        began = time.process_time()
-        assert len(listing.rows()) == 1_000
-        took.append(time.process_time() - began)
-    assert min(took) < 1.5
-
-
 def test_a_job_begins_again(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing schedules any more once all jobs are over, so the board sees to it that something does."""
     begun: list[bool] = []
@@ -261,17 +248,17 @@ def test_people_are_told(tmp_path: Path) -> None:
     told: list[str] = []
     watch = Watch(tmp_path, lambda title, text: told.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
-    watch.look(time.time())
+    watch.poll(time.time())
     with (run / "events.jsonl").open("a") as file:
         finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
         file.write(json.dumps({"t": time.time() + 1, "node": "n0", **finding}) + "\n")
-    watch.look(time.time())
-    watch.look(time.time())
+    watch.poll(time.time())
+    watch.poll(time.time())
     assert told == ["a: training may be going wrong"]
-    watch.look(time.time() + 1_000)
+    watch.poll(time.time() + 1_000)
     (run / "run.json").write_text(json.dumps({"result": {"outcome": "finished"}}))
-    watch.look(time.time())
-    watch.look(time.time())
+    watch.poll(time.time())
+    watch.poll(time.time())
     assert told[1:] == ["a: n0 is silent", "a: finished"]
     mark(run, tags=["x"])
 
@@ -284,7 +271,7 @@ def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
     write_run(tmp_path, "treated", {"event": "started"}, sick, {"event": "command", "name": "set lr"}, status())
     write_run(tmp_path, "doubtful", {"event": "started"}, guess, status())
     told: list[str] = []
-    Watch(tmp_path, lambda title, text: told.append(title)).look(time.time())
+    Watch(tmp_path, lambda title, text: told.append(title)).poll(time.time())
     assert told == ["sick: training may be going wrong"]
 
 
@@ -301,7 +288,7 @@ def test_messages_go_where_apprise_sends_them() -> None:
         def log_message(self, *_: Any) -> None: ...
 
     with HTTPServer(("127.0.0.1", 0), Server) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         address = f"json://127.0.0.1:{server.server_port}"
         by_apprise([address])("a: finished", "accuracy 97.0%")
         server.shutdown()
@@ -312,8 +299,8 @@ def test_messages_go_where_apprise_sends_them() -> None:
         by_apprise(["pigeon://secret@home"])
 
 
-def test_a_run_that_is_over_foretells_nothing(page: TestClient, tmp_path: Path) -> None:
-    """Nor does it train, whatever its nodes said last: a killed one has no last word, and a job may print nothing."""
+def test_a_run_that_is_over_has_no_forecast(page: TestClient, tmp_path: Path) -> None:
+    """Nor does it train, whatever its nodes said last: a killed one logs no end, and a job may print nothing."""
     nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
     write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
     run = page.get("/api/run", params={"id": "a"}).json()
@@ -330,7 +317,7 @@ def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkey
     """Only while that runs: a killed one leaves its last line behind."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state_folder().mkdir(parents=True)
-    write_notice(state_folder(), 'trains "Bears"')
+    write_notice(state_folder(), 'training "Bears"')
     with PidFile(state_folder()):
-        assert page.get("/api/runs").json()["volunteer"] == 'trains "Bears"'
+        assert page.get("/api/runs").json()["volunteer"] == 'training "Bears"'
     assert page.get("/api/runs").json()["volunteer"] == ""

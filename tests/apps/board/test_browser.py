@@ -64,6 +64,13 @@ def served(runs: Path, port: int) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
+def address(runs: Path) -> Iterator[str]:
+    """One board for the tests that neither restart it nor add runs."""
+    with served(runs, free_port()) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     with playwright.sync_playwright() as found:
         made = found.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
@@ -71,32 +78,39 @@ def browser() -> Iterator[Any]:
         made.close()
 
 
+@pytest.fixture(autouse=True)
+def closed_pages(browser: Any) -> Iterator[None]:
+    """Pages left open would go on polling the board during later tests."""
+    yield
+    for context in browser.contexts:
+        context.close()
+
+
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
 
 
-def test_every_view(runs: Path, browser: Any) -> None:
+def test_every_view(address: str, browser: Any) -> None:
     """On a phone and on a desk: no view is wider than its window, and nothing fails."""
-    with served(runs, free_port()) as address:
-        for width in (390, 1440):
-            page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
-            errors: list[str] = []
-            page.on("pageerror", lambda error, errors=errors: errors.append(str(error)))
-            page.goto(address)
-            page.wait_for_selector("text=<b>demo")  # a name that looks like HTML is text
-            page.locator("tbody input[type=checkbox]").first.click()
-            page.wait_for_selector(".uplot")
-            page.click("text=<b>demo")
-            page.wait_for_selector("svg.swarm circle")
-            page.wait_for_selector(".uplot")
-            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
-            page.click("text=Queue")
-            page.wait_for_selector("text=Nothing was queued yet")
-            assert errors == []
+    for width in (390, 1440):
+        page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
+        errors: list[str] = []
+        page.on("pageerror", lambda error, errors=errors: errors.append(str(error)))
+        page.goto(address)
+        page.wait_for_selector("text=<b>demo")  # a name that looks like HTML is text
+        page.locator("tbody input[type=checkbox]").first.click()
+        page.wait_for_selector(".uplot")
+        page.click("text=<b>demo")
+        page.wait_for_selector("svg.swarm circle")
+        page.wait_for_selector(".uplot")
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
+        page.click("text=Queue")
+        page.wait_for_selector("text=Nothing was queued yet")
+        assert errors == []
 
 
-def test_a_directory_of_trainings(browser: Any) -> None:
+def test_the_page_of_a_directory(browser: Any) -> None:
     """Its own script runs, and gives a command that is safe to copy, whatever the link that led there."""
     view, failed = browser.new_page(), []
     view.on("console", lambda message: failed.append(message.text))
@@ -109,16 +123,15 @@ def test_a_directory_of_trainings(browser: Any) -> None:
     assert failed == []
 
 
-def test_a_drawn_one(runs: Path, browser: Any, tmp_path: Path) -> None:
+def test_a_drawn_one(address: str, browser: Any, tmp_path: Path) -> None:
     """A stroke downwards is a 1, on the board and in the saved page, which needs no server."""
-    with served(runs, free_port()) as address:
-        page = browser.new_context(accept_downloads=True).new_page()
-        page.goto(address)
-        page.click("text=Draw")
-        assert stroke(page) == "1"
-        with page.expect_download() as download:
-            page.click("text=Save this page")
-        download.value.save_as(tmp_path / "draw.html")
+    page = browser.new_context(accept_downloads=True).new_page()
+    page.goto(address)
+    page.click("text=Draw")
+    assert stroke(page) == "1"
+    with page.expect_download() as download:
+        page.click("text=Save this page")
+    download.value.save_as(tmp_path / "draw.html")
     page = browser.new_context(offline=True).new_page()
     page.goto((tmp_path / "draw.html").as_uri())
     assert stroke(page) == "1"
@@ -178,21 +191,20 @@ def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
     shutil.rmtree(other)
 
 
-def test_the_last_click_counts(runs: Path, browser: Any) -> None:
+def test_the_last_click_counts(address: str, browser: Any) -> None:
     """A view that has taken long to load does not push away the one that somebody has gone on to."""
-    with served(runs, free_port()) as address:
-        page = browser.new_page()
-        page.goto(address)
-        held: list[Any] = []
-        page.route("**/api/run?*", held.append)
-        with page.expect_request("**/api/run?*"):
-            page.click("text=<b>demo")
-        page.click("nav >> text=Queue")
-        page.wait_for_selector("h1 >> text=Queue")
-        with page.expect_response("**/api/run?*"):
-            held[0].continue_()
-        page.wait_for_timeout(200)
-        assert page.locator("h1").inner_text() == "Queue"
+    page = browser.new_page()
+    page.goto(address)
+    held: list[Any] = []
+    page.route("**/api/run?*", held.append)
+    with page.expect_request("**/api/run?*"):
+        page.click("text=<b>demo")
+    page.click("nav >> text=Queue")
+    page.wait_for_selector("h1 >> text=Queue")
+    with page.expect_response("**/api/run?*"):
+        held[0].continue_()
+    page.wait_for_timeout(200)
+    assert page.locator("h1").inner_text() == "Queue"
 
 
 def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
@@ -232,22 +244,21 @@ def test_models_see_the_same_in_the_browser(preset: str, browser: Any, tmp_path:
     assert found == pytest.approx(expected.tolist(), abs=2e-3)
 
 
-def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, browser: Any, tmp_path: Path) -> None:
+def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
     """Also on the saved page, which refuses a file that a browser would read otherwise."""
     image = Image.new("RGBA", (300, 120))
     ImageDraw.Draw(image).line((90, 20, 110, 100), fill="navy", width=12)
     image.save(tmp_path / "a.png")
     Image.fromarray(np.asarray(image.getchannel("A")).astype(np.uint16) * 16).save(tmp_path / "deep.png")
     [told] = open_model(runs / "<b>demo").predict(tmp_path / "a.png")[1]
-    with served(runs, free_port()) as address:
-        page = browser.new_context(accept_downloads=True).new_page()
-        page.goto(address)
-        page.click("text=Draw")
-        for name in ("a.png", "deep.png"):
-            assert dropped(page, tmp_path / name) == ("1", f"{100 * told[1]:.0f} %")
-        with page.expect_download() as download:
-            page.click("text=Save this page")
-        download.value.save_as(tmp_path / "draw.html")
+    page = browser.new_context(accept_downloads=True).new_page()
+    page.goto(address)
+    page.click("text=Draw")
+    for name in ("a.png", "deep.png"):
+        assert dropped(page, tmp_path / name) == ("1", f"{100 * told[1]:.0f} %")
+    with page.expect_download() as download:
+        page.click("text=Save this page")
+    download.value.save_as(tmp_path / "draw.html")
     page = browser.new_context(offline=True).new_page()
     page.goto((tmp_path / "draw.html").as_uri())
     assert dropped(page, tmp_path / "a.png") == ("1", f"{100 * told[1]:.0f} %")

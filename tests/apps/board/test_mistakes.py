@@ -37,7 +37,7 @@ def run(tmp_path: Path) -> RunFolder:
 def wait_for_answer(examiner: Examiner, run: Path) -> dict[str, Any]:
     """What it says once it is done."""
     until = time.monotonic() + PATIENCE_S
-    while (found := examiner.look(run, is_under_way=True))["is_working"]:
+    while (found := examiner.poll(run, is_under_way=True))["is_working"]:
         assert time.monotonic() < until
         time.sleep(0.05)
     return found
@@ -57,7 +57,7 @@ def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_pa
     examiner = Examiner(ask)
     for _ in range(50):
         for path in (run.path, other.path):
-            assert examiner.look(path, is_under_way=True) == {"is_working": True}
+            assert examiner.poll(path, is_under_way=True) == {"is_working": True}
     assert sum(thread.name == "examiner" for thread in threading.enumerate()) == 1
     may_end.set()
     for _ in range(2):
@@ -66,21 +66,21 @@ def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_pa
 
 
 def test_a_page_gets_its_answer_from_another_process(run: RunFolder) -> None:
-    """The first look begins the work, and later ones find it done."""
+    """The first poll begins the work, and later ones find it done."""
     examiner = Examiner()
-    assert examiner.look(run.path, is_under_way=False) == {"is_working": True}
+    assert examiner.poll(run.path, is_under_way=False) == {"is_working": True}
     found = wait_for_answer(examiner, run.path)
     assert len(found["mistakes"]) == mistakes.SHOWN and found["step"] is None
     assert sum(map(sum, found["confusion"])) == found["samples"] == find_recipe("glyphs").test_samples
-    assert examiner.look(run.path, is_under_way=False) == found
+    assert examiner.poll(run.path, is_under_way=False) == found
 
 
 def test_the_newest_checkpoint_counts_while_a_run_goes_on(run: RunFolder) -> None:
-    """Also that of a node of `gossip train`; before the first one there is nothing to look at."""
+    """Also that of a node of `gossip train`; before the first one there is nothing to evaluate."""
     x = run.load_model(build_model(run.experiment().layers, (0.5,), (1.0,)))
     run.model.unlink()
-    assert Examiner().look(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NOT_YET}
-    assert Examiner().look(run.path, is_under_way=False) == {"is_working": False, "said": ""}
+    assert Examiner().poll(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NOT_YET}
+    assert Examiner().poll(run.path, is_under_way=False) == {"is_working": False, "said": ""}
     node = RunFolder(run.path / "nodes" / "n0")
     node.checkpoints.save(70, {"x": np.append(x, np.zeros(5, np.float32))}, {})
     assert examined(run.path)["step"] == 70
@@ -102,7 +102,7 @@ def test_a_damaged_model_is_said_to_be_one(run: RunFolder) -> None:
 
 def test_jobs_of_other_programs_have_nothing_to_show(tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text(json.dumps({"job": {"command": "true"}}))
-    assert Examiner().look(tmp_path, is_under_way=True) == {"is_working": False, "said": ""}
+    assert Examiner().poll(tmp_path, is_under_way=True) == {"is_working": False, "said": ""}
 
 
 def test_the_most_frequent_confusions_come_first() -> None:

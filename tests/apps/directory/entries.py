@@ -1,4 +1,4 @@
-"""Entries of trainings that nobody trains, signed by owners whose keys are known."""
+"""Entries of made-up runs, signed by owners whose keys are known."""
 
 from __future__ import annotations
 

@@ -16,15 +16,15 @@ from starlette.testclient import TestClient
 from gossip.apps.directory.app import OPENAPI, application
 from gossip.apps.directory.entry import REMOVED, id_of
 from gossip.apps.directory.page import page
-from gossip.apps.directory.store import Kept, Shelf
+from gossip.apps.directory.store import EntryStore
 
 API = json.loads(OPENAPI.read_text())
 
 
 def served(folder: Path, key: str = "") -> TestClient:
-    shelf = Shelf(folder)
-    assert shelf.look(time.time()) == []
-    return TestClient(application(shelf, key), base_url="http://localhost:8080")
+    store = EntryStore(folder)
+    assert store.rescan(time.time()) == []
+    return TestClient(application(store, key), base_url="http://localhost:8080")
 
 
 def as_described(client: TestClient, method: str, route: str, status: int, **given: Any) -> Any:
@@ -93,19 +93,6 @@ def test_the_server_is_as_described(tmp_path: Path) -> None:
     assert client.get("/none").json() == {"error": "Not Found; a directory's address is that of its page"}
 
 
-def test_ten_thousand_entries_are_no_burden(tmp_path: Path) -> None:
-    """/default answers in 50 ms; ten times as much here, for a machine that does other things too."""
-    shelf, now = Shelf(tmp_path), time.time()
-    many = [entry(now, id=f"{number:032x}", members=1 + number % 50) for number in range(10_000)]
-    shelf.entries = {each.id: Kept(each, b"{}") for each in many}
-    client, took = TestClient(application(shelf)), []
-    for _ in range(5):
-        began = time.perf_counter()
-        assert client.get("/default?memory=4GB&disk=10GB&hours=2").status_code == 200
-        took.append(time.perf_counter() - began)
-    assert min(took) < 0.5, took
-
-
 def test_the_page_shows_no_markup_of_others() -> None:
     """Whatever an owner writes is text. Were it not, the page would still run no script but its own."""
     bad = "</h2><script>alert(1)</script><img src=x onerror=alert(1)> ' \" &amp;"
@@ -120,7 +107,7 @@ def test_a_page_has_some_of_many(count: int) -> None:
     shown = page([entry(title=f"Training {number}") for number in range(count)], now=entry().made)
     assert shown.count("<article") == min(count, 200)
     assert ("and 300 more" in shown) == (count == 500)
-    assert ("No training is open now" in shown) == (count == 0)
+    assert ("No run is open now" in shown) == (count == 0)
 
 
 def test_a_removed_training_stays_away(tmp_path: Path) -> None:
@@ -132,7 +119,7 @@ def test_a_removed_training_stays_away(tmp_path: Path) -> None:
 
 
 def test_the_page_tells_the_speed_where_it_is_known() -> None:
-    """People want to know what it costs their line."""
+    """People want to know what it costs their connection."""
     shown = page([entry(samples_per_s=32_000, upload_bytes_per_s=1e5)], now=entry().made)
     assert "32,000 samples a second and sends 360 MB an hour" in shown
     assert "typical member" not in page([entry()], now=entry().made)

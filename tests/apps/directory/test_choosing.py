@@ -1,4 +1,4 @@
-"""Which training a machine helps most."""
+"""Which run a machine helps most."""
 
 from __future__ import annotations
 

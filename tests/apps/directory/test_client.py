@@ -19,7 +19,7 @@ from entries import OTHER, entry, fill, text
 from gossip.apps.directory.app import application
 from gossip.apps.directory.client import send, trainings
 from gossip.apps.directory.static import write
-from gossip.apps.directory.store import Shelf
+from gossip.apps.directory.store import EntryStore
 from gossip.commands.options import listener
 from gossip.errors import NetworkError, SpecError
 
@@ -27,9 +27,9 @@ from gossip.errors import NetworkError, SpecError
 @contextlib.contextmanager
 def served(folder: Path, key: str = "") -> Iterator[str]:
     """The address of a directory on this machine."""
-    shelf = Shelf(folder)
-    shelf.look(time.time())
-    server = uvicorn.Server(uvicorn.Config(application(shelf, key), log_level="error"))
+    store = EntryStore(folder)
+    store.rescan(time.time())
+    server = uvicorn.Server(uvicorn.Config(application(store, key), log_level="error"))
     with listener("127.0.0.1", 0) as open_port:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [open_port]})
         thread.start()
@@ -68,12 +68,12 @@ def test_an_answer_comes_at_once(tmp_path: Path) -> None:
 
 
 def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
-    """Which knows nothing of trainings, and takes no entries."""
+    """Which knows nothing of runs, and takes no entries."""
     now = time.time()
     fill(tmp_path, entry(now))
-    shelf = Shelf(tmp_path)
-    shelf.look(now)
-    write(shelf.entries, tmp_path / "site", now)
+    store = EntryStore(tmp_path)
+    store.rescan(now)
+    write(store.entries, tmp_path / "site", now)
     with running(HTTPServer(("127.0.0.1", 0), partial(Files, directory=str(tmp_path / "site")))) as address:
         for way in ("", "/", "/index.html"):
             assert [each.title for each in trainings(address + way)] == ["Camera traps"]
@@ -118,7 +118,7 @@ class Elsewhere(BaseHTTPRequestHandler):
 def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
     with running(HTTPServer(("127.0.0.1", 0), Elsewhere)) as home:
         address = f"{home}/?key=secret"
-        with pytest.raises(NetworkError, match="no list of trainings") as refusal:
+        with pytest.raises(NetworkError, match="no list of runs") as refusal:
             trainings(address)
         assert "secret" not in str(refusal.value)
         with pytest.raises(NetworkError, match="did not take the entry"):

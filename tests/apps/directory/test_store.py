@@ -10,7 +10,7 @@ from entries import HOUR, NOW, OTHER, entry, fill, said, text
 
 from gossip.apps.directory.client import trainings
 from gossip.apps.directory.static import write
-from gossip.apps.directory.store import Shelf, open_list
+from gossip.apps.directory.store import EntryStore, open_list
 from gossip.errors import PeerError, SpecError
 
 
@@ -34,46 +34,46 @@ def test_plain_files_are_as_good_as_the_folder(tmp_path: Path) -> None:
     for source, copy in (("a", "b"), ("b", "c")):
         (tmp_path / source).mkdir(exist_ok=True)
         fill(tmp_path / "a", entry(now, swarm="01" * 8), entry(now, swarm="02" * 8))
-        shelf = Shelf(tmp_path / source)
-        assert shelf.look(now) == []
-        assert write(shelf.entries, tmp_path / copy, now) == 2
+        store = EntryStore(tmp_path / source)
+        assert store.rescan(now) == []
+        assert write(store.entries, tmp_path / copy, now) == 2
     assert len(trainings(str(tmp_path / "c"))) == 2
     assert (tmp_path / "b" / "list").read_bytes() == (tmp_path / "c" / "list").read_bytes()
 
 
 def test_what_changes_is_read_again(tmp_path: Path) -> None:
-    shelf = Shelf(tmp_path)
+    store = EntryStore(tmp_path)
     fill(tmp_path, entry(title="One"))
-    shelf.look(NOW)
-    before = shelf.entries
-    shelf.look(NOW)
-    assert shelf.entries is before, "nothing had changed"
+    store.rescan(NOW)
+    before = store.entries
+    store.rescan(NOW)
+    assert store.entries is before, "nothing had changed"
     fill(tmp_path, entry(title="Another"))
-    shelf.look(NOW)
-    assert [kept.entry.title for kept in shelf.entries.values()] == ["Another"]
+    store.rescan(NOW)
+    assert [kept.entry.title for kept in store.entries.values()] == ["Another"]
     (tmp_path / "0.json").unlink()
-    shelf.look(NOW)
-    assert shelf.entries == {}
+    store.rescan(NOW)
+    assert store.entries == {}
 
 
 def test_an_earlier_entry_does_not_come_back(tmp_path: Path) -> None:
     """Anybody can keep an old one and send it again: it may name members that are gone."""
-    shelf = Shelf(tmp_path)
-    shelf.add(said(entry(NOW + 1, title="New")), NOW)
+    store = EntryStore(tmp_path)
+    store.add(said(entry(NOW + 1, title="New")), NOW)
     with pytest.raises(PeerError, match="old: a later one"):
-        shelf.add(said(entry(NOW, title="Earlier")), NOW)
-    again = Shelf(tmp_path)
-    assert again.look(NOW) == []
+        store.add(said(entry(NOW, title="Earlier")), NOW)
+    again = EntryStore(tmp_path)
+    assert again.rescan(NOW) == []
     assert [kept.entry.title for kept in again.entries.values()] == ["New"]
 
 
 def test_what_was_taken_back_stays_away(tmp_path: Path) -> None:
     """Its owner has published it once more, for a minute; the entry before that would be valid for an hour."""
-    shelf, before = Shelf(tmp_path), entry(NOW)
-    shelf.add(said(before), NOW)
-    shelf.add(said(entry(NOW + 1, expires=NOW + 60)), NOW)
-    for each in (shelf, again := Shelf(tmp_path)):
-        each.look(NOW + 90)
+    store, before = EntryStore(tmp_path), entry(NOW)
+    store.add(said(before), NOW)
+    store.add(said(entry(NOW + 1, expires=NOW + 60)), NOW)
+    for each in (store, again := EntryStore(tmp_path)):
+        each.rescan(NOW + 90)
         with pytest.raises(PeerError, match="old: a later one"):
             each.add(said(before), NOW + 90)
     assert open_list(again.entries, NOW + 90) == b"[]"

@@ -8,7 +8,9 @@ from hypothesis import strategies as st
 
 from gossip.apps.sweep.early_stopping import EVALUATIONS, FIRST_JUDGED, OTHERS_MIN, why_give_up
 
-OTHERS = [[0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)]  # after 4: .13, .23, .33, .43, .53
+OTHERS = [
+    [0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)
+]  # after 4: 0.13, 0.23, 0.33, 0.43, 0.53
 
 
 def test_the_reason_says_what_was_compared() -> None:
@@ -17,7 +19,7 @@ def test_the_reason_says_what_was_compared() -> None:
 
 
 def test_its_best_counts_not_its_last() -> None:
-    """One bad look is noise."""
+    """One bad evaluation is noise."""
     assert why_give_up([0.1, 0.5, 0.4, 0.1], OTHERS) == ""
 
 
@@ -28,9 +30,9 @@ def test_others_count_as_they_were_then() -> None:
     assert why_give_up([0.2] * 4, [accuracies[:3] for accuracies in OTHERS]) == ""
 
 
-@pytest.mark.parametrize("looks", [*range(FIRST_JUDGED), EVALUATIONS])
-def test_nobody_is_judged_before_a_third_or_at_the_end(looks: int) -> None:
-    assert why_give_up([0.0] * looks, OTHERS) == ""
+@pytest.mark.parametrize("evaluations", [*range(FIRST_JUDGED), EVALUATIONS])
+def test_nobody_is_judged_before_a_third_or_at_the_end(evaluations: int) -> None:
+    assert why_give_up([0.0] * evaluations, OTHERS) == ""
 
 
 def test_a_median_of_a_few_is_chance() -> None:
@@ -42,11 +44,11 @@ def test_a_median_of_a_few_is_chance() -> None:
     st.lists(st.lists(st.floats(0, 1), min_size=EVALUATIONS, max_size=EVALUATIONS), min_size=5, max_size=12),
     st.integers(4, 11),
 )
-def test_the_best_is_never_given_up_and_at_most_half_are(trials: list[list[float]], looks: int) -> None:
-    """Judged all at the same look."""
+def test_the_best_is_never_given_up_and_at_most_half_are(trials: list[list[float]], evaluations: int) -> None:
+    """Judged all at the same evaluation."""
     given_up = [
-        bool(why_give_up(own[:looks], [other for k, other in enumerate(trials) if k != number]))
+        bool(why_give_up(own[:evaluations], [other for k, other in enumerate(trials) if k != number]))
         for number, own in enumerate(trials)
     ]
-    best = max(range(len(trials)), key=lambda number: max(trials[number][:looks]))
+    best = max(range(len(trials)), key=lambda number: max(trials[number][:evaluations]))
     assert not given_up[best] and 2 * sum(given_up) <= len(trials) + 1

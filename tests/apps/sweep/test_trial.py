@@ -73,7 +73,7 @@ def test_a_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> Non
     assert budget(small, small) == 108_000
 
 
-def test_a_trial_is_looked_at_twelve_times_and_the_last_look_is_whole(tmp_path: Path, dataset: Dataset) -> None:
+def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path, train__batch=50)
     found = split(base, dataset)
 
@@ -89,7 +89,7 @@ def test_a_trial_is_looked_at_twelve_times_and_the_last_look_is_whole(tmp_path: 
     assert play() == (evaluations, end, samples)
 
 
-def test_a_budget_of_one_step_is_looked_at_once(tmp_path: Path, dataset: Dataset) -> None:
+def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path)
     evaluations: list[TrialEvaluation] = []
     assert run_trial(trainer_of(base, split(base, dataset), 1), 1, evaluations.append, lambda: False).end == "finished"

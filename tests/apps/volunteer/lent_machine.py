@@ -1,4 +1,4 @@
-"""A machine as a guest sees it: files in a folder, and buses that answer what a test says."""
+"""A machine as a volunteer sees it: files in a folder, and buses that answer what a test says."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def devices(root: Path, **counters: tuple[int, int]) -> None:
 
 
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
-    """Add a training to a directory, as an owner signs it."""
-    known = {"id": "0" * 32, "title": "a training", "description": "", "ticket": ticket, "members": 3, "until": None}
+    """Add a run to a directory, as an owner signs it."""
+    known = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
     known |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()
     (directory / f"{key.public}.json").write_bytes(signed(Entry(**known), {}, key))

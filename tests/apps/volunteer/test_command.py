@@ -41,7 +41,7 @@ class Home:
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        ((), "expected the address of a directory of trainings, https://..., or a ticket"),
+        ((), "expected the address of a directory of runs, https://..., or a ticket"),
         (("localhost:8080",), "an address that begins with http://"),
         (("host.example",), "a directory on the web begins with https://"),
         (("https://host.example/", "--traffic", "5kB/day"), "joining alone can take more"),
@@ -67,7 +67,7 @@ def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
     assert result.exit_code == 2 and "these options go with ADDRESS or a TICKET" in result.output
 
 
-def test_one_guest_is_enough(tmp_path: Path) -> None:
+def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
     """Two would share a cap that each counts alone."""
     home = Home(tmp_path)
     home.state.mkdir(parents=True)

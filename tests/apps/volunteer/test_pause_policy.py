@@ -1,4 +1,4 @@
-"""When a guest makes way, and what it says then."""
+"""When a volunteer pauses, and what it says then."""
 
 from __future__ import annotations
 
@@ -10,74 +10,76 @@ import pytest
 from lent_machine import bus, nobody, supply, terminal
 
 from gossip.apps.volunteer.hours import hours_of
-from gossip.apps.volunteer.pause_policy import Manners, Rest, Wishes
-from gossip.apps.volunteer.traffic import Book, Used, cap_of
+from gossip.apps.volunteer.pause_policy import Limits, Pause, PausePolicy
+from gossip.apps.volunteer.traffic import TrafficLog, Used, cap_of
 
 NOW = datetime(2026, 12, 24, 21)
 
 
-class Lent:
-    """A machine whose owner wishes something."""
+class Machine:
+    """A machine whose owner has set limits."""
 
-    def __init__(self, root: Path, *, system: Any = nobody, session: Any = nobody, **wishes: Any) -> None:
-        self.book, self.said = Book(root / "traffic.json"), list[str]()
-        self.manners = Manners(Wishes(**wishes), self.book, root, root, (system, session), self.said.append)
+    def __init__(self, root: Path, *, system: Any = nobody, session: Any = nobody, **limits: Any) -> None:
+        self.traffic_log, self.said = TrafficLog(root / "traffic.json"), list[str]()
+        self.policy = PausePolicy(Limits(**limits), self.traffic_log, root, root, (system, session), self.said.append)
 
-    def rest(self, now: datetime = NOW, per_s: float = 0.0, *, works: bool = True) -> Rest | None:
-        return self.manners.why_rest(now, per_s, works=works)
+    def pause(self, now: datetime = NOW, per_s: float = 0.0, *, is_running: bool = True) -> Pause | None:
+        return self.policy.pause_reason(now, per_s, is_running=is_running)
 
 
 def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
-    """With what to do about it; and then the guest works."""
-    lent = Lent(tmp_path, only_idle=True)
-    assert lent.rest() is None and lent.rest() is None
-    assert [line.partition(":")[0] for line in lent.said] == [
-        "this machine does not tell whether it runs on battery",
-        "this machine does not tell whether its connection is metered",
-        "this machine does not tell when somebody uses its keyboard and mouse",
+    """With what to do about it; and then the volunteer trains."""
+    machine = Machine(tmp_path, only_idle=True)
+    assert machine.pause() is None and machine.pause() is None
+    assert [line.partition(":")[0] for line in machine.said] == [
+        "this machine does not report whether it runs on battery",
+        "this machine does not report whether its connection is metered",
+        "this machine does not report when somebody uses its keyboard and mouse",
     ]
-    assert "--traffic" in lent.said[1]
+    assert "--traffic" in machine.said[1]
 
 
 def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
     """By the terminals, and by the desktop."""
     terminal(tmp_path, "pts/0", 400, NOW.timestamp())
-    lent = Lent(tmp_path, only_idle=True, session=bus(GetIdletime=400_000))
-    assert lent.rest() is None
+    machine = Machine(tmp_path, only_idle=True, session=bus(GetIdletime=400_000))
+    assert machine.pause() is None
     terminal(tmp_path, "pts/0", 0, NOW.timestamp())
-    assert lent.rest() == Rest("you are using this machine", "nobody has for 5 minutes")
+    assert machine.pause() == Pause("you are using this machine", "it has been idle for 5 minutes")
     terminal(tmp_path, "pts/0", 301, NOW.timestamp())
-    assert lent.rest() is None
-    assert Lent(tmp_path, only_idle=True, session=bus(GetIdletime=10)).rest()
-    assert Lent(tmp_path, session=bus(GetIdletime=10)).rest() is None  # --when always
+    assert machine.pause() is None
+    assert Machine(tmp_path, only_idle=True, session=bus(GetIdletime=10)).pause()
+    assert Machine(tmp_path, session=bus(GetIdletime=10)).pause() is None  # --when always
 
 
 def test_battery_and_phone(tmp_path: Path) -> None:
     supply(tmp_path, "BAT0", type="Battery", status="Discharging")
-    assert Lent(tmp_path).rest() == Rest("this machine runs on its battery", "you plug it in")
+    assert Machine(tmp_path).pause() == Pause("this machine is on battery", "you plug it in")
     supply(tmp_path, "BAT0", type="Battery", status="Charging")
-    assert Lent(tmp_path, system=bus(Metered=2)).rest() is None
-    assert Lent(tmp_path, system=bus(Metered=3)).rest() == Rest("this connection is metered", "there is another one")
+    assert Machine(tmp_path, system=bus(Metered=2)).pause() is None
+    assert Machine(tmp_path, system=bus(Metered=3)).pause() == Pause(
+        "this connection is metered", "an unmetered one is available"
+    )
 
 
 def test_hours(tmp_path: Path) -> None:
-    lent = Lent(tmp_path, hours=hours_of("22-7"))
-    assert lent.rest() == Rest("these are not its hours", "22:00")
-    assert lent.rest(NOW.replace(hour=23)) is None
+    machine = Machine(tmp_path, hours=hours_of("22-7"))
+    assert machine.pause() == Pause("the time is not within --hours", "22:00")
+    assert machine.pause(NOW.replace(hour=23)) is None
 
 
 @pytest.mark.parametrize("per_s", [0, 10_000, 1_000_000])
 def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: float) -> None:
     """A node tells once a second what has passed, and needs two to leave: at any speed that is foreseen."""
     cap = cap_of("100MB/month")
-    lent = Lent(tmp_path, traffic=cap)
-    step = int(per_s or 1_000)
-    while (rest := lent.rest(per_s=per_s)) is None:
-        lent.book.add(Used(step // 4, step - step // 4), NOW.date())
-    assert rest == Rest("the traffic that you allow for a month is used up", "01 January")
-    lent.book.add(Used(0, int(2 * per_s)), NOW.date())  # while it leaves
-    assert 0.95 * cap.bytes < lent.book.of("month", NOW.date()).both <= 1.01 * cap.bytes
-    lent.book.write()
-    assert lent.rest(works=False) == rest, "nor does it begin again for the little that is left"
-    assert lent.rest(datetime(2027, 1, 1), works=False) is None
-    assert Lent(tmp_path, traffic=cap).rest(works=False), "nor after a restart"
+    machine = Machine(tmp_path, traffic=cap)
+    step = int(per_s or 50_000)
+    while (pause := machine.pause(per_s=per_s)) is None:
+        machine.traffic_log.add(Used(step // 4, step - step // 4), NOW.date())
+    assert pause == Pause("the traffic cap for the month is reached", "01 January")
+    machine.traffic_log.add(Used(0, int(2 * per_s)), NOW.date())  # while it leaves
+    assert 0.95 * cap.bytes < machine.traffic_log.of("month", NOW.date()).both <= 1.01 * cap.bytes
+    machine.traffic_log.write()
+    assert machine.pause(is_running=False) == pause, "nor does it begin again for the little that is left"
+    assert machine.pause(datetime(2027, 1, 1), is_running=False) is None
+    assert Machine(tmp_path, traffic=cap).pause(is_running=False), "nor after a restart"

@@ -1,4 +1,4 @@
-"""Battery, metered lines and full ones."""
+"""Battery, metered connections and saturated ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_network_manager_knows_phones() -> None:
     assert is_metered(nobody) is None
 
 
-def test_a_line_that_others_fill() -> None:
+def test_a_connection_that_other_traffic_saturates() -> None:
     """What a node says of its packets: they wait for half a second before they leave."""
     assert is_full([0.7] * 5)
     assert not is_full([0.12] * 5)  # its own queue

@@ -16,7 +16,6 @@ from lent_machine import bus, nobody, terminal
 
 from gossip.apps.volunteer.presence import (
     IDLE_AFTER_S,
-    LOGIND,
     Presence,
     since_gnome_input,
     since_idle_hint,
@@ -56,7 +55,6 @@ def test_logind_is_believed_where_a_desktop_tells_it() -> None:
     assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # it never has told
     assert since_idle_hint(session(Type="tty", IdleHint=False, IdleSinceHint=since_us), NOW) is None
     assert since_idle_hint(nobody, NOW) is None
-    assert LOGIND == "org.freedesktop.login1"
 
 
 def test_the_latest_input_counts(tmp_path: Path) -> None:

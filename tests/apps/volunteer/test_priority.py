@@ -14,15 +14,15 @@ from typing import cast
 import psutil
 import pytest
 
-from gossip.apps.volunteer.priority import Share, give_time_to_leave, keep_to, take_last_place
+from gossip.apps.volunteer.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_everybody_else_comes_first() -> None:
     """For a process, and for what it starts."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        keep_to(psutil.Process(process.pid), cores=0.5)
-        take_last_place(psutil.Process(process.pid))
+        limit_cores(psutil.Process(process.pid), cores=0.5)
+        set_lowest_priority(psutil.Process(process.pid))
         assert os.getpriority(os.PRIO_PROCESS, process.pid) == 19
         assert os.sched_getscheduler(process.pid) == os.SCHED_IDLE
         assert psutil.Process(process.pid).ionice().ioclass == psutil.IOPRIO_CLASS_IDLE
@@ -34,7 +34,7 @@ def test_everybody_else_comes_first() -> None:
 def test_other_sessions_come_first() -> None:
     """Their processes would get as much as ours otherwise, as they do again while it leaves."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
-        take_last_place(psutil.Process(process.pid))
+        set_lowest_priority(psutil.Process(process.pid))
         assert Path(f"/proc/{process.pid}/autogroup").read_text().split()[-2:] == ["nice", "19"]
         deadline = time.monotonic() + 10
         while not Path(f"/proc/{process.pid}/autogroup").read_text().endswith("nice 0\n"):
@@ -49,7 +49,7 @@ def test_a_session_of_the_users_keeps_its_priority() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         file = Path(f"/proc/{process.pid}/autogroup")
         before = file.read_text()
-        take_last_place(psutil.Process(process.pid))
+        set_lowest_priority(psutil.Process(process.pid))
         assert file.read_text() == before
         process.communicate()
 
@@ -57,29 +57,29 @@ def test_a_session_of_the_users_keeps_its_priority() -> None:
 class Process:
     """One that is told when to stand still."""
 
-    is_still = False
+    is_suspended = False
 
     def send_signal(self, number: int) -> None:
-        self.is_still = number == signal.SIGSTOP
+        self.is_suspended = number == signal.SIGSTOP
 
 
 @pytest.mark.parametrize("cores", [0.1, 0.5, 1.5])
 def test_a_part_of_a_core(cores: float) -> None:
     """Exactly, and never still for more than a second: other members would take it for dead."""
     process = Process()
-    share = Share(cast(psutil.Process, process), cores)
+    share = CpuThrottle(cast(psutil.Process, process), cores)
     now = ran = 100.3
     while now < 200.3:
-        due_s = share.look(now)
+        due_s = share.poll(now)
         assert 0.001 <= due_s <= 1
         now += due_s
-        ran += 0.0 if process.is_still else due_s
+        ran += 0.0 if process.is_suspended else due_s
     assert (ran - 100.3) / (now - 100.3) == pytest.approx(cores / math.ceil(cores), abs=0.01)
     share.end()
-    assert not process.is_still
+    assert not process.is_suspended
 
 
 def test_whole_cores_need_no_care() -> None:
     """The kernel holds it to them."""
     process = Process()
-    assert Share(cast(psutil.Process, process), 2.0).look(0.9) == math.inf and not process.is_still
+    assert CpuThrottle(cast(psutil.Process, process), 2.0).poll(0.9) == math.inf and not process.is_suspended

@@ -1,4 +1,4 @@
-"""Which training a machine helps, and what it remembers."""
+"""Which run a machine helps, and what it remembers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from lent_machine import publish
 
-from gossip.apps.volunteer.runs import Folder, Training, choose, offered, room_missing, source_of
+from gossip.apps.volunteer.runs import OpenRun, RunStore, choose, offered, room_missing, source_of
 from gossip.errors import GossipError, NetworkError
 from gossip.net.tickets import mint
 
-BIRDS = Training(id="01" * 8, title="Birds", hours_saved=2.0)
-BEARS = Training(id="02" * 8, title="Bears", hours_saved=8.0, memory_bytes=2_000, disk_bytes=5_000)
+BIRDS = OpenRun(id="01" * 8, title="Birds", hours_saved=2.0)
+BEARS = OpenRun(id="02" * 8, title="Bears", hours_saved=8.0, memory_bytes=2_000, disk_bytes=5_000)
 
 
 def ticket(key: int = 1) -> str:
@@ -64,11 +64,11 @@ def test_what_is_no_address_is_refused_in_one_line(tmp_path: Path) -> None:
 
 def test_it_remembers_what_it_joined_and_where_it_found_it(tmp_path: Path) -> None:
     """The ticket is a password, and stays in the run's own folder."""
-    folder = Folder(tmp_path)
+    folder = RunStore(tmp_path)
     folder.keep(replace(BIRDS, ticket=ticket()), "https://here/")
     assert folder.begun("https://here/") == []  # the node never got in
-    folder.run(BIRDS).mkdir()
-    (folder.run(BIRDS) / "run.json").touch()
+    folder.path_of(BIRDS).mkdir()
+    (folder.path_of(BIRDS) / "run.json").touch()
     assert folder.begun("https://here/") == [BIRDS] and folder.begun("https://there/") == []
     folder.keep(BIRDS, "https://here/", is_over=True)
     assert folder.begun("https://here/") == [replace(BIRDS, is_over=True)]

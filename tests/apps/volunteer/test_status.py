@@ -1,4 +1,4 @@
-"""The line that a guest shows, and the objects that programs get."""
+"""The line that a volunteer shows, and the objects that programs get."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ import json
 
 import pytest
 
-from gossip.apps.volunteer.console import GuestConsole
-from gossip.apps.volunteer.status import Doing, rounded
+from gossip.apps.volunteer.console import StatusConsole
+from gossip.apps.volunteer.status import VolunteerStatus, rounded
 
-BEARS = Doing(state="training", title="Bears", members=13, samples=47_960, exchanges=311, bytes_sent=41_200_000)
+BEARS = VolunteerStatus(
+    state="training", title="Bears", members=13, samples=47_960, exchanges=311, bytes_sent=41_200_000
+)
 
 
 def test_it_says_what_for_whom_and_how_much() -> None:
     assert BEARS.line() == (
-        'trains "Bears" with 12 others; added 48,000 samples and 310 exchanges; sent 41 MB this month'
+        'training "Bears" with 12 others; added 48,000 samples and 310 exchanges; sent 41 MB this month'
     )
-    rest = Doing(
-        state="resting", title="Bears", samples=1, exchanges=1, why="this machine runs on its battery", until="x"
+    pause = VolunteerStatus(
+        state="resting", title="Bears", samples=1, exchanges=1, why="this machine is on battery", until="x"
     )
-    assert rest.line() == 'rests until x: this machine runs on its battery; added 1 sample and 1 exchange to "Bears"'
-    assert Doing().line() == "looks for a training that this machine can help"
+    assert pause.line() == 'paused until x: this machine is on battery; added 1 sample and 1 exchange to "Bears"'
+    assert VolunteerStatus().line() == "searching for a run that this machine can help"
 
 
 def test_figures_change_now_and_then() -> None:
@@ -31,18 +33,21 @@ def test_figures_change_now_and_then() -> None:
 
 def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[str]) -> None:
     """Not for each sample."""
-    console = GuestConsole(as_json=False)
+    console = StatusConsole(as_json=False)
     for samples in range(0, 100_000, 1_000):
-        console.show(Doing(state="training", title="Bears\x1b[2J", members=2, samples=samples))
-    console.show(Doing(state="resting", why="it is late", until="22:00"))
-    console.say("a word")
+        console.show(VolunteerStatus(state="training", title="Bears\x1b[2J", members=2, samples=samples))
+    console.show(VolunteerStatus(state="resting", why="it is late", until="22:00"))
+    console.say("a message")
     console.close()
     shown = capsys.readouterr()
-    assert shown.out == 'trains "Bears?[2J" with 1 other\nrests until 22:00: it is late\n' and shown.err == "a word\n"
+    assert (
+        shown.out == 'training "Bears?[2J" with 1 other\npaused until 22:00: it is late\n'
+        and shown.err == "a message\n"
+    )
 
 
 def test_programs_get_exact_figures(capsys: pytest.CaptureFixture[str]) -> None:
-    console = GuestConsole(as_json=True)
+    console = StatusConsole(as_json=True)
     for _ in range(3):
         console.show(BEARS)
     (line,) = capsys.readouterr().out.splitlines()

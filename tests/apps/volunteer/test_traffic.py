@@ -11,7 +11,7 @@ import psutil
 import pytest
 from lent_machine import devices
 
-from gossip.apps.volunteer.traffic import Book, Cap, Meter, Used, cap_of
+from gossip.apps.volunteer.traffic import Cap, Meter, TrafficLog, Used, cap_of
 from gossip.errors import SpecError
 
 TODAY = date(2026, 12, 24)
@@ -34,15 +34,15 @@ def test_anything_else_is_refused_in_one_line(text: str) -> None:
 
 def test_it_counts_over_restarts(tmp_path: Path) -> None:
     """A month's cap would be worth nothing if each reboot began a new one."""
-    book = Book(tmp_path / "traffic.json")
-    book.add(Used(100, 20), date(2026, 11, 30))
-    book.add(Used(1, 2), TODAY.replace(day=1))
-    book.add(Used(10, 20), TODAY)
-    book.write()
-    again = Book(tmp_path / "traffic.json")
+    traffic_log = TrafficLog(tmp_path / "traffic.json")
+    traffic_log.add(Used(100, 20), date(2026, 11, 30))
+    traffic_log.add(Used(1, 2), TODAY.replace(day=1))
+    traffic_log.add(Used(10, 20), TODAY)
+    traffic_log.write()
+    again = TrafficLog(tmp_path / "traffic.json")
     assert again.of("month", TODAY) == Used(11, 22) and again.of("day", TODAY) == Used(10, 20)
     (tmp_path / "traffic.json").write_text('{"2026-12-24": "much"}')
-    assert Book(tmp_path / "traffic.json").of("month", TODAY) == Used()
+    assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used()
     assert (tmp_path / "traffic.damaged").exists()
 
 
@@ -61,13 +61,13 @@ def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
     assert meter.on_event(status(5, 7, 8)) == Used(7, 8)
 
 
-def test_a_download_before_the_first_word_is_counted(tmp_path: Path) -> None:
+def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     """Else a data set of gigabytes, begun each evening and never finished, would cost nothing."""
     devices(tmp_path, eth0=(1_000, 0))
     meter = Meter(psutil.Process(), tmp_path)
     devices(tmp_path, eth0=(1_400, 100))
     assert psutil.Process().io_counters().write_chars > 500 or os.write(os.open(os.devnull, os.O_WRONLY), bytes(500))
-    assert meter.look() == Used(0, 500) and meter.look() == Used()
+    assert meter.poll() == Used(0, 500) and meter.poll() == Used()
     assert meter.on_event(status(1, 100, 450)) == Used(100, 0)  # it was less
     assert meter.on_event(status(2, 100, 700)) == Used(0, 200)
-    assert meter.look() == Used()
+    assert meter.poll() == Used()

@@ -58,7 +58,7 @@ function chart(title, curves, axis, isLogarithmic) {
   observer.observe(card);
   const set = (data) => {
     const x = plot.data[0], isWhole = !x.length || (plot.scales.x.min <= x[0] && plot.scales.x.max >= x.at(-1));
-    plot.setData(data, isWhole); // whoever looks at a part goes on to see that part
+    plot.setData(data, isWhole); // a zoomed chart stays zoomed
     if (!isWhole) plot.redraw();
   };
   return {card, set, end: () => { observer.disconnect(); plot.destroy(); }};

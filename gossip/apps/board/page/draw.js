@@ -15,7 +15,7 @@ const Draw = {
 
   /**
    * models: as the server sends them. read(file, models): what each of them reads of a picture file, an array of pixels
-   * or an Error; by default this browser finds it out. Returns `use`, for other models to look at the same picture.
+   * or an Error; by default this browser finds it out. Returns `use`, for other models to classify the same picture.
    */
   show(place, models, read = Draw.read) {
     const pad = Draw.pad(), answers = document.createElement("div"), rows = document.createElement("div"), desk = document.createElement("div");
@@ -50,7 +50,7 @@ const Draw = {
       }));
       took = performance.now() - began;
     };
-    const look = async (picture) => { // at a file, with the models that are there now
+    const classify = async (picture) => { // a file, with the models that are there now
       const turn = ++turns, seen = await Promise.resolve(read(picture, networks.map(([model]) => model))).catch((error) => error);
       if (turn !== turns) return; // somebody draws again, or has dropped another one
       [given, isDrawn] = [networks.map((_, at) => seen instanceof Error ? seen : seen[at]), true];
@@ -62,7 +62,7 @@ const Draw = {
       took = 0;
       desk.replaceChildren(...(networks.length ? [left, answers] : []));
       Draw.keep(rows, others.filter((model) => model.is_of_table));
-      if (given) look(given.file);
+      if (given) classify(given.file);
       else guess();
     };
     const spot = (event) => {
@@ -100,7 +100,7 @@ const Draw = {
       clear();
       const image = await createImageBitmap(picture).catch(() => null); // TIFF, say: the board reads it all the same
       if (image) Draw.fill(context, image);
-      await look(picture);
+      await classify(picture);
     };
     wipe.addEventListener("click", () => clear());
     file.addEventListener("change", () => { if (file.files[0]) open(file.files[0]); });

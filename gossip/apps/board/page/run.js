@@ -78,13 +78,13 @@ async function runView(view, given) {
       } catch (error) { said.textContent = error.message; }
     };
     const rate = element("input", {type: "number", min: "0", step: "any", placeholder: "learning rate", "aria-label": "Learning rate", style: "width: 9rem"});
-    const sick = element("select", {onchange: () => ask("api/mark", {id, if_sick: sick.value}).catch((error) => { said.textContent = error.message; })},
+    const remedy = element("select", {onchange: () => ask("api/mark", {id, if_sick: remedy.value}).catch((error) => { said.textContent = error.message; })},
       [["tell", "tell me"], ["halve", "halve its rate"], ["stop", "stop it"]].map(([value, label]) => element("option", {value, selected: run.marks.if_sick === value}, label)));
     return element("div.row", {},
       element("button", {onclick: () => tell("pause")}, "Pause"), element("button", {onclick: () => tell("resume")}, "Go on"),
       rate, element("button", {onclick: () => rate.value && tell("set lr", rate.value)}, "Set"),
       element("button", {onclick: () => confirm("End this run on all its nodes, for good?") && tell("stop")}, "End the run"),
-      element("label", {}, "if it gets sick ", sick), said);
+      element("label", {}, "if training goes wrong ", remedy), said);
   }
 
   function notes() {
@@ -114,7 +114,7 @@ async function runView(view, given) {
         run.has_model ? element("a", {href: `#/draw?${query({id})}`}, run.is_of_table ? "Try its model on a row" : "Draw something for its model") : ""), logs);
   }
 
-  /** Hears of news while somebody looks: browsers open six connections to a server at most, all tabs together. */
+  /** Listens for updates only while the page is visible: browsers open six connections to a server at most, all tabs together. */
   function listen() {
     live?.close();
     live = null;

@@ -155,7 +155,7 @@ function meanCurves(curves) {
     if (same.length === 1) return same[0];
     const lasted = ({t}) => t.at(-1) - t[0], longest = same.reduce((a, b) => (lasted(b) > lasted(a) ? b : a));
     const made = {figure: longest.figure, t: longest.t, step: [], samples: [], bytes_sent: [], y: []};
-    const near = lasted(longest) / 20, places = same.map(() => 0); // nodes are not looked at in the same moment
+    const near = lasted(longest) / 20, places = same.map(() => 0); // nodes are not evaluated at the same moment
     for (const t of longest.t) {
       same.forEach((curve, at) => { while (places[at] < curve.t.length - 1 && curve.t[places[at]] < t) places[at]++; });
       const sum = (name, nodes) => nodes.reduce((total, [curve, at]) => total + curve[name][at], 0);
