@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -29,10 +30,14 @@ EXPERIMENT = from_table(
 )
 
 
+def a_judge(**changes: Any) -> Judge:
+    dataset = load_dataset(EXPERIMENT.recipe)
+    return Judge(EXPERIMENT, model_of(EXPERIMENT), dataset, np.random.default_rng(1), AuditConfig(**changes))
+
+
 @pytest.fixture(scope="module")
 def judge() -> Judge:
-    dataset = load_dataset(EXPERIMENT.recipe)
-    return Judge(EXPERIMENT, model_of(EXPERIMENT), dataset, np.random.default_rng(1))
+    return a_judge()
 
 
 @pytest.fixture(scope="module")
@@ -89,8 +94,9 @@ def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -
     assert judged(judge, replace(work, batches=work.batches * 2)).found == "unsound"
 
 
-def test_what_could_have_been_made_up_is_not_believed(judge: Judge, work: Work) -> None:
+def test_what_could_have_been_made_up_is_not_believed(work: Work) -> None:
     """But nobody is accused for being slow, or for a restart."""
+    judge = a_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
     speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
     assert judged(judge, work, samples_per_s=speed, answer_s=0.4).found == "sound"
     late = judged(judge, work, samples_per_s=speed, answer_s=0.6)
@@ -102,16 +108,22 @@ def test_what_could_have_been_made_up_is_not_believed(judge: Judge, work: Work) 
 
 
 @pytest.mark.parametrize(
-    ("config", "why"),
+    ("changes", "why"),
     [
-        (AuditConfig(comparable_steps_min=STEPS), "too few to tell"),
-        (AuditConfig(sampled_steps=32, sampled_steps_in_doubt=32, genuine_sigmas=6.0), "match its samples poorly"),
+        ({"comparable_steps_min": STEPS}, "too few to tell"),
+        ({"sampled_steps": 32, "sampled_steps_in_doubt": 32, "genuine_sigmas": 6.0}, "match its samples poorly"),
     ],
 )
-def test_a_stricter_config_leaves_honest_work_unclear(work: Work, config: AuditConfig, why: str) -> None:
-    judge = Judge(EXPERIMENT, model_of(EXPERIMENT), load_dataset(EXPERIMENT.recipe), np.random.default_rng(1), config)
-    found = judged(judge, work)
+def test_a_stricter_config_leaves_honest_work_unclear(work: Work, changes: dict[str, Any], why: str) -> None:
+    found = judged(a_judge(**changes), work)
     assert found.found == "unclear" and why in found.why, found
+
+
+def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) -> None:
+    """The limit is lowered here, so that the honest model counts as untrained."""
+    judge = a_judge(sampled_steps=128, untrained_loss_share=0.0)
+    assert judged(judge, work, others_loss=1.0).found == "sound"
+    assert "has learnt nothing" in judged(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
