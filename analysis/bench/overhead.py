@@ -3,11 +3,13 @@
     python analysis/bench/overhead.py status [--megabytes 100]
     python analysis/bench/overhead.py queue [--jobs 10000]
     python analysis/bench/overhead.py nodes [--nodes 40]
+    python analysis/bench/overhead.py listing [--runs 1000]
 
 status: of a run that is over, with that many events, as four nodes write them: `gossip status` in a process of its own,
 the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
 second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
 their memory is the mean (Linux only).
+listing: the board's first list of that many finished runs.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from gossip.live.status import report_past
 from gossip.observe import strict_json
 from gossip.process.processes import mark_of
 from gossip.runs import RunFolder
+from gossip.runs.listing import Listing
 from gossip.spec import from_table, load
 
 NODES = 4
@@ -79,6 +82,14 @@ def status(megabytes: float) -> dict[str, float]:
         }
 
 
+def listing(runs: int) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as folder:
+        for number in range(runs):
+            long_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
+        rows: list[Any] = []
+        return {"listing_cpu_s": cpu_s(lambda: rows.extend(Listing(Path(folder)).rows())), "runs": len(rows)}
+
+
 def queue(jobs: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder, Store(Path(folder) / "queue.sqlite") as store:
 
@@ -123,16 +134,19 @@ def memory_mb(pid: int) -> tuple[float, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("status", "queue", "nodes"))
+    parser.add_argument("what", choices=("status", "queue", "nodes", "listing"))
     parser.add_argument("--megabytes", type=float, default=100.0)
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--nodes", type=int, default=40)
+    parser.add_argument("--runs", type=int, default=1_000)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.what == "status":
         found = status(options.megabytes)
     elif options.what == "queue":
         found = queue(options.jobs)
+    elif options.what == "listing":
+        found = listing(options.runs)
     else:
         found = nodes(options.nodes)
     print(json.dumps(found) if options.json else "\n".join(f"{name:16} {value:.4g}" for name, value in found.items()))

@@ -12,17 +12,17 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option("--name", help='Name that the other members are told, such as "Anna"; "" for none.')
-@click.option("--restore", "restores", is_flag=True, help="Ask for a phrase, and take up its identity on this machine.")
+@click.option("--name", help='Name that other members see, such as "Anna"; "" for none.')
+@click.option("--restore", "restores", is_flag=True, help="Ask for a phrase, and restore its identity on this machine.")
 def identity(name: str | None, restores: bool) -> None:
-    """Show the phrase that brings your keys back.
+    """Show the phrase that recovers your keys.
 
-    The first call makes your identity. From then on, new nodes of yours take their keys from it. After a lost disk,
-    restore it with the twelve words, and join with a ticket: the others know your node again.
+    The first call creates your identity. From then on, new nodes of yours derive their keys from it. If you lose your
+    disk, restore it with the twelve words and join with a ticket: the other members recognise your node.
 
-    Write the words on paper. Whoever reads them can run nodes in your name, in every swarm that you have joined or will
-    join. They give away neither your data nor the command over your own runs: its keys are in owner.key. Do not use one
-    phrase on two machines at once: two running nodes with the same key push each other out.
+    Write the words on paper. Anyone who has them can run nodes in your name, in every swarm that you have joined or
+    will join. They reveal neither your data nor owner.key, which controls your own runs. Do not use one phrase on two
+    machines at once: two running nodes with the same key push each other out.
 
     Example: gossip identity --name "Anna"
     """

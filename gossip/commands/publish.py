@@ -32,7 +32,7 @@ VALID_S, VALID_KEPT_S = 86_400.0, 3_600.0  # by default; the latter with --keep,
     help="Directory: a folder, or the address of a served one; repeatable.",
 )
 @click.option("--keep", is_flag=True, help="Refresh the entry every 10 min, until the run is over.")
-@click.option("--remove", "is_removed", is_flag=True, help="Take the entry back.")
+@click.option("--remove", "is_removed", is_flag=True, help="Withdraw the entry.")
 @click.option(
     "--valid",
     "valid_s",

@@ -19,14 +19,14 @@ PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
 @click.command()
 @click.argument("run", metavar="RUN")
 @click.option(
-    "--out", metavar="FILE.md", type=click.Path(path_type=Path, dir_okay=False), help="Also write them to a page."
+    "--out", metavar="FILE.md", type=click.Path(path_type=Path, dir_okay=False), help="Also write a Markdown page."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 def thanks(run: str, out: Path | None, as_json: bool) -> None:
     """Show who has helped a run, while it trains and afterwards.
 
-    Work counts where others vouch for it: members that have exchanged with this one, and your audits. People are called
-    by the names that they chose with `gossip identity --name`.
+    A member is credited with the work that its peers or your audits vouch for. People appear under the names that they
+    chose with `gossip identity --name`.
 
     Example: gossip thanks runs/mnist-mlp --out THANKS.md
     """

@@ -9,7 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
+from paced import PACED
 from processes import GossipProcess, spec_text, wait_until
+
+from gossip.cli import cli
 
 Start = Callable[..., GossipProcess]
 
@@ -21,7 +25,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
     def start(person: str, *words: Any, name: str = "") -> GossipProcess:
         config = {"XDG_CONFIG_HOME": str(tmp_path / "config" / person)}
-        processes.append(GossipProcess(*words, cwd=tmp_path, name=name or f"p{len(processes)}", **config))
+        prefix = PACED if words[0] == "node" else ()
+        processes.append(
+            GossipProcess(*words, cwd=tmp_path, name=name or f"p{len(processes)}", prefix=prefix, **config)
+        )
         return processes[-1]
 
     yield start
@@ -40,10 +47,10 @@ def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
         return start(person, "node", "--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, *words, name=name)
 
     def helpers(folder: Path) -> dict[str, dict[str, Any]]:
-        told = start("owner", "thanks", folder, "--json")
-        if told.wait():
+        told = CliRunner().invoke(cli, ["thanks", str(folder), "--json"])
+        if told.exit_code:
             return {}
-        return {each["key"][:8]: each for each in json.loads(told.out.read_text().splitlines()[-1])["helpers"]}
+        return {each["key"][:8]: each for each in json.loads(told.stdout.splitlines()[-1])["helpers"]}
 
     def is_thanked(key: str, than: int = 0) -> Callable[[], dict[str, Any] | None]:
         def poll() -> dict[str, Any] | None:
