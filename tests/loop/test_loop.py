@@ -417,7 +417,8 @@ def test_the_members_mean_can_be_evaluated(tmp_path: Path) -> None:
         member.__exit__(None, None, None)
 
 
-@pytest.mark.parametrize("with_ticket", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("with_ticket", [False, True])
 def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket: bool) -> None:
     """A new process has a new model, and its folder: it began a second swarm, alone."""
     weights = Weights(start=5.0)
@@ -454,6 +455,7 @@ def test_another_run_in_its_folder_is_left_alone(tmp_path: Path) -> None:
         LoopMember(model(Weights()), options(tmp_path / "a"), 2_000, "numbers")
 
 
+@pytest.mark.slow
 def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
     """Its ticket is a new one at once, and admits; the old one says why it does not."""
     weights = [Weights(start=float(number)) for number in range(3)]

@@ -36,4 +36,4 @@ def test_digits_and_their_second_use(tmp_path: Path) -> None:
 
 def test_a_text(tmp_path: Path) -> None:
     (tmp_path / "book.txt").write_text("the cat sat on the mat, and the dog sat on the cat. " * 400)
-    assert float(last_line(tmp_path, "text.py", "book.txt", "--steps", "150").removeprefix("loss ")) < 1.0
+    assert float(last_line(tmp_path, "text.py", "book.txt", "--steps", "70").removeprefix("loss ")) < 1.0

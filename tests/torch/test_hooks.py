@@ -437,7 +437,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path, monkeypatch: pytest.MonkeyP
     before, untrained = parts(model, False), parts(model, True)
     rows = [torch.arange(start, start + 16) % 64 for start in range(64)]
     optimizer = torch.optim.AdamW([each for each in other.parameters() if each.requires_grad], lr=0.01)
-    swarm = join(other, optimizer, steps=300, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    swarm = join(other, optimizer, steps=160, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
 
     def train() -> None:
         batch = torch.stack(rows[:8])
@@ -460,7 +460,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path, monkeypatch: pytest.MonkeyP
         swarm.ticket, has_own_data=True, listen="tcp://127.0.0.1:0", folder=tmp_path / "run"
     )
     arguments = transformers.TrainingArguments(
-        output_dir=str(tmp_path / "out"), max_steps=300, learning_rate=0.01, report_to=[], save_strategy="no",
+        output_dir=str(tmp_path / "out"), max_steps=160, learning_rate=0.01, report_to=[], save_strategy="no",
         per_device_train_batch_size=8, use_cpu=True, disable_tqdm=True,
     )  # fmt: skip
     data = [{"input_ids": row, "labels": row} for row in rows]

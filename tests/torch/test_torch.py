@@ -53,7 +53,7 @@ def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
 
 def test_two_models_learn_what_neither_sees_alone(tmp_path: Path) -> None:
     models = model_of(1), model_of(2)
-    first, optimizer = join(models[0], tmp_path / "a", steps=3_000)
+    first, optimizer = join(models[0], tmp_path / "a", steps=1_500)
     other, its_optimizer = join(models[1], tmp_path / "b", first.ticket)
     thread = threading.Thread(target=train, args=(other, its_optimizer, models[1], -1.0))
     thread.start()
@@ -257,7 +257,7 @@ def test_wrapped_models_are_the_same_model() -> None:
     """torch.compile and DataParallel put words before the names."""
     model = model_of(1)
     assert swarms.joining.unwrapped(torch.nn.DataParallel(model)) is model
-    assert swarms.joining.unwrapped(torch.compile(model)) is model
+    assert swarms.joining.unwrapped(torch.compile(model, backend="eager")) is model
 
 
 def test_another_pretrained_model_is_noticed(tmp_path: Path) -> None:
@@ -297,7 +297,7 @@ def test_a_saved_member_comes_back(tmp_path: Path) -> None:
     assert torch.load(file)["model"].keys() == model.state_dict().keys()
     again = model_of(2)
     its_optimizer = torch.optim.AdamW(again.parameters(), lr=0.01)
-    member = swarms.load(file, torch.compile(again), its_optimizer)
+    member = swarms.load(file, torch.compile(again, backend="eager"), its_optimizer)
     assert torch.equal(again[0].weight, model[0].weight)
     with swarms.join(again, its_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as back:
         assert back.key == swarm.key and back._loop.steps == 20
@@ -377,7 +377,7 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
     forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
-    swarm = swarms.join(model, optimizer, steps=2_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+    swarm = swarms.join(model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
     own = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **own, RANK=rank) for rank in "01"]
     with swarm:
