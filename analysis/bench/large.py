@@ -149,11 +149,11 @@ def be_a_node(parameters: int, folder: Path, words: list[str]) -> None:
     """`gossip node` with this model in place of the experiment's."""
     from gossip.__main__ import main as gossip
     from gossip.live import node
-    from gossip.protocol.exchanging import exchange
+    from gossip.protocol.exchanging.config import DEFAULTS
 
     # The deadline follows the round trips of earlier, small exchanges. Exchanges of 0.9 MB would miss it before they
     # are sent.
-    exchange.DEADLINE_MIN_S = 5.0
+    object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node takes no other thresholds
     AskingEngine.folder = folder
     node.model_of = lambda experiment, threads=1: Large(parameters)  # type: ignore[assignment,misc]
     node.Engine = AskingEngine  # type: ignore[misc]

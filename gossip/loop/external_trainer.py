@@ -19,21 +19,18 @@ from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.loop.mirror import Mirror, Numbers, Vector
-from gossip.mixing.drift import DriftCorrection
+from gossip.mixing.config import EXTERNAL_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.heterogeneity import STEADY_ABOVE, SteadyPull
 from gossip.mixing.replica import Replica
-from gossip.mixing.running_variances import RunningVariances
-from gossip.mixing.second_moments import SecondMoments, importance
-from gossip.mixing.trust import Trust
+from gossip.mixing.second_moments import SecondMoments
 from gossip.models.interface import Evaluation
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.protocol.interface import events as ev
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
 
-PAUSE_LOOK_S = 0.2  # how often a waiting loop looks whether the run is over
+PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
 COPY_SHARE = 0.02  # of the loop's time that copying may take
-COPY_SHARE_UNLIKE = 0.15  # the same where data are unlike: then exchanges are as frequent as the pace asks for
+COPY_SHARE_NON_IID = 0.15  # the same where data are non-IID: then exchanges are as frequent as the pace asks for
 COPY_AT_ONCE = 0.25  # of an ordinary step: copying never makes a step longer than that, but by one piece
 PAUSE_TIMES = 5.0  # copying that takes so many times as long as usual was interrupted
 SQUARES_EVERY = 6  # copies of the model to one of Adam's second moments, which change slowly
@@ -77,24 +74,26 @@ class OwnMoments:
 class ExternalTrainer:
     """Counts the user's steps, and keeps model and x together. For the node it is a trainer: training/interface.py."""
 
-    def __init__(self, model: UserModel, seed: int, steps: int = 0) -> None:
+    def __init__(self, model: UserModel, seed: int, steps: int = 0, policy: PolicyConfig = EXTERNAL_TRAINER) -> None:
         """steps: that the user has made before, as this member."""
         size = -(-model.numbers.size // BLOCK) * BLOCK
-        self._correction: DriftCorrection | None = None
         self._model, self._mirror = model, Mirror(model.numbers, size, self._correct)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
         self._squares = None if model.second_moments is None else Mirror(model.second_moments, size)
         momentum, squares = (None if each is None else each.copy for each in (self._momentum, self._squares))
         self.x = self._mirror.copy
         everything = Frozen(np.array([(0, model.numbers.size, TRAINED)], SEGMENT), model.numbers.size)
-        has_momentum = momentum is not None
         self.replica = Replica(
-            self.x, OwnMoments(momentum, squares), everything, seed=seed, shares_momentum=has_momentum
+            self.x,
+            OwnMoments(momentum, squares),
+            everything,
+            seed=seed,
+            shares_momentum=momentum is not None,
+            running_variances=model.running_variances,
+            has_own_data=True,
+            config=policy,
         )
-        self.replica.mixer.variances = RunningVariances(model.running_variances)
-        self._statistics = [part for parts in model.running_variances for part in parts]
-        self.replica.mixer.trust = Trust(statistics=self._statistics)  # without samples it only cuts long moves
-        self._pull = self.replica.mixer.pull = SteadyPull(self.replica.mixer.n_blocks)
+        self.policy = self.replica.policy  # it has no common samples to try updates on, so it only cuts long ones
         self.lock = threading.Lock()  # of x
         self._caught_up = threading.Condition(self.lock)  # see `pause`
         self._is_awaited = self._has_left = self._has_lost_member = False
@@ -130,7 +129,7 @@ class ExternalTrainer:
         """The optimizer has made a step. Waits while the run is paused; else it takes a small share of a step."""
         self.give_last_copy()
         while not self.may_step.is_set() and not self.is_over():
-            self.may_step.wait(PAUSE_LOOK_S)
+            self.may_step.wait(PAUSE_POLL_S)
             self._stepped_at = time.monotonic()
         self.count()
         if self._is_due() and self.lock.acquire(blocking=False):
@@ -154,7 +153,7 @@ class ExternalTrainer:
         """Wait while the run is paused. False where it is over, or paused for longer."""
         deadline = time.monotonic() + patience_s
         while not self.may_step.is_set() and not self.is_over() and (left_s := deadline - time.monotonic()) > 0:
-            self.may_step.wait(min(left_s, PAUSE_LOOK_S))
+            self.may_step.wait(min(left_s, PAUSE_POLL_S))
         return self.may_step.is_set()
 
     def leave(self, is_sound: bool) -> None:
@@ -177,7 +176,7 @@ class ExternalTrainer:
         self.steps += 1
         self.longest_gap_s = max(self.longest_gap_s, gap)
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
-        share = COPY_SHARE_UNLIKE if self._pull.is_steady else COPY_SHARE
+        share = COPY_SHARE_NON_IID if self.policy.seems_non_iid else COPY_SHARE
         self._credit_s = min(self._credit_s + share * gap, COPY_AT_ONCE * self.step_s)
         if self.steps >= self._tell_at:
             self.news.set()
@@ -202,7 +201,7 @@ class ExternalTrainer:
 
     def take_mean(self) -> None:
         """Give the model what x is: the swarm's model, or at the end the members' mean. Call it with the lock held."""
-        self.replica.mixer.variances.mend(self.x)
+        self.replica.mixer.variances.clip(self.x)
         for mirror in self._mirrors:
             if mirror is not self._squares:  # nobody gives them away: they are our own
                 mirror.give()
@@ -254,8 +253,7 @@ class ExternalTrainer:
             self._is_fresh()
 
     def _correct(self, change: Vector, piece: slice) -> Vector | None:
-        correction = self._correction  # the node's thread may drop it at any time
-        return None if correction is None else correction.add_to(change, piece, self.steps)
+        return self.policy.correct(change, piece, self.steps)
 
     def _pay(self, took_s: float) -> None:
         """Take what copying took from its credit, but for a pause that something else has caused.
@@ -300,7 +298,7 @@ class ExternalTrainer:
     @property
     def are_data_alike(self) -> bool:
         """The data are the user's: only exchanges tell."""
-        return self._pull.are_data_alike
+        return self.policy.seems_iid
 
     @property
     def samples(self) -> int:
@@ -310,7 +308,7 @@ class ExternalTrainer:
     def begin(self, ramp_steps: int) -> None:
         """The user steps from now on. ramp_steps: 0 unless the state came from others: then it replaces the model."""
         self.replica.end_loading(is_whole=True)
-        self._correction = self.replica.mixer.correction = None
+        self.policy.on_new_state()
         self._is_received |= ramp_steps > 0
         self.may_step.set()
 
@@ -322,7 +320,8 @@ class ExternalTrainer:
         if self.fresh_at > self._fresh_told or (self.steps > self._steps_told and is_due):
             self._fresh_told = self.fresh_at
             self._weigh_blocks()
-            self._watch_drift()
+            has_lost_member, self._has_lost_member = self._has_lost_member, False
+            self.policy.on_steps(self.fresh_at, has_lost_member or self.is_alone)
             return self._report()
         return None
 
@@ -330,16 +329,7 @@ class ExternalTrainer:
         """Without the lock: the user's thread would have to skip a copy, and a mix of two copies does as well."""
         if self._has_new_squares and self._squares is not None:
             self._has_new_squares = False
-            self.replica.mixer.importance = importance(self._squares.copy)
-
-    def _watch_drift(self) -> None:
-        """Correct it from when exchanges pull steadily, until they pull back and forth, as with like data."""
-        mixer = self.replica.mixer
-        if self.is_alone or self._has_lost_member or self._pull.are_data_alike:
-            mixer.correction, self._has_lost_member = None, False
-        elif mixer.correction is None and self._pull.value > STEADY_ABOVE:
-            mixer.correction = DriftCorrection(mixer.n_blocks, self.fresh_at, self._statistics)
-        self._correction = mixer.correction
+            self.policy.on_second_moments(self._squares.copy)
 
     def on_member_gone(self) -> None:
         """The others' corrections no longer add up to zero, so everybody begins theirs anew."""

@@ -49,13 +49,18 @@ class Numbers(Protocol):
         """Replace the numbers by `exact`, and write to `rounded` what they are now."""
 
 
+def _uncorrected(change: Vector, piece: slice) -> None:
+    return None
+
+
 class Mirror:
     """copy: float32[size], zeros beyond the numbers. Whoever calls a method or uses the copy holds the same lock."""
 
-    def __init__(self, numbers: Numbers, size: int, correct: Correct = lambda change, piece: None) -> None:
+    def __init__(self, numbers: Numbers, size: int, correct: Correct = _uncorrected) -> None:
         self.copy = np.zeros(size, np.float32)
         self.is_finite = True  # every number copied so far was
-        self._numbers, self._correct = numbers, correct
+        self._numbers = numbers
+        self._correct: Correct = _uncorrected  # the first copy only reads
         # The user's numbers as the copy knows them. What the copy has beyond them is still to be added to them.
         self._known = np.zeros(size, np.float32)
         longest = max(piece.stop - piece.start for piece in numbers.pieces)
@@ -63,6 +68,7 @@ class Mirror:
         self._next = 0  # piece to begin with in this round
         self._under_way: deque[tuple[int, Vector | None]] = deque()  # pieces, and what the copy shall not show of each
         self.refresh()
+        self._correct = correct
 
     def turn(self, has_time: Callable[[], bool] = lambda: True, waits: bool = False) -> bool:
         """Begin or end pieces, at least one, while there is time. True once a round over all of them is complete.

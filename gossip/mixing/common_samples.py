@@ -1,4 +1,4 @@
-"""Fair samples of everybody's data, by which moves of peers are judged (trust.py). They never measure accuracy.
+"""Fair samples of everybody's data, by which updates of peers are judged (trust.py). They never measure accuracy.
 
 Where all members have one data set, they are spread over it. Where each has its own, they come from what members share
 on purpose. A node's own samples alone would not do: by them, an honest peer with other classes seems to do harm.
@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from gossip.models.interface import FlatModel, variances_of
 
 SAMPLES_MAX = 256
-TRIED_ON = 128  # so many of them give the loss with a move, and without
-GIVERS_LEAST = 2  # other members whose samples must be there: else half of them would be a single member's
+FAIR_MIN = 128  # fewer shared samples judge nobody
+SHARERS_MIN = 2  # other members whose samples must be there: else half of them would be a single member's
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
 
@@ -36,7 +36,7 @@ class CommonSamples:
         self.batches += 1
         return self._on(slice(first, first + size), x, gradient)
 
-    def loss(self, x: NDArray[np.float32], batch: int, samples: int = TRIED_ON) -> float:
+    def loss(self, x: NDArray[np.float32], batch: int, samples: int) -> float:
         """On the first so many of them. batch: of a step."""
         if not variances_of(self._model):
             return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
@@ -56,7 +56,7 @@ def spread(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[
     return images[few], labels[few]
 
 
-class Gifts:
+class SharedSamples:
     """What members share of their own data, and as much of ours."""
 
     def __init__(self, classes: int) -> None:
@@ -77,14 +77,14 @@ class Gifts:
 
         By two dozen samples honest members seem to do harm, and so does the only holder of a class that is lacking.
         """
-        if len(self._parts) <= GIVERS_LEAST or self._lacking:
+        if len(self._parts) <= SHARERS_MIN or self._lacking:
             return None
         counts = sorted(len(part.labels) for part in self._parts)
         each = min(counts[len(counts) // 2], SAMPLES_MAX // len(counts))
         images = np.concatenate([part.images[: max(each, part.classes)] for part in self._parts])
         labels = np.concatenate([part.labels[: max(each, part.classes)] for part in self._parts])
         order = self._draw.permutation(len(labels))
-        return (images[order], labels[order]) if len(labels) >= TRIED_ON else None
+        return (images[order], labels[order]) if len(labels) >= FAIR_MIN else None
 
 
 class _Part(NamedTuple):

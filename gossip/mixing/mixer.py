@@ -1,4 +1,4 @@
-"""The trainer's part of an exchange: which blocks to offer, how to answer, how to apply an answer.
+"""The arithmetic of an exchange: makes an offer, answers one, and applies an answer. Its policy takes the decisions.
 
 Knows blocks of 256 parameters, which of them are in flight (offered, but not answered yet), and the range of each: how
 far apart two nodes may be and still read each other's values. kernels/exchange.py explains the codes, checks, symbols
@@ -29,18 +29,14 @@ from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.kernels.ranges import RANGE_FIRST, RANGES
-from gossip.mixing.drift import DriftCorrection
+from gossip.mixing.config import TrustConfig
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.heterogeneity import SteadyPull, displacement
-from gossip.mixing.peer_stats import Move
+from gossip.mixing.policy import Policy
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.trust import Trust
 from gossip.mixing.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks, quantised
-
-# Added to a block's score for each exchange since it was last mixed, so that of blocks with equal drift (all 0 in the
-# last rounds of a run) the oldest is offered first. It is far below the drift of any block that moved.
-AGE_SCORE = np.float32(1e-30)
+from gossip.mixing.update import Update, displacement
 
 COUNTERS = (
     "range_median", "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
@@ -78,6 +74,7 @@ class MixerStatistics:
     offers: int
     answers: int  # to offers of peers
     applied: int  # answers of peers to our offers
+    applied_in_part: int  # of these since this process began: the policy dropped some or all of the update
     blocks_mixed: int
     blocks_failed: int
     blocks_refused: int
@@ -96,10 +93,18 @@ class Mixer:
     to an earlier offer is applied.
     """
 
-    def __init__(self, x: np.ndarray, seed: int = 0, frozen: Frozen | None = None) -> None:
+    def __init__(
+        self,
+        x: np.ndarray,
+        seed: int = 0,
+        frozen: Frozen | None = None,
+        policy: Policy | None = None,
+        variances: RunningVariances | None = None,
+    ) -> None:
         """x: float32[dim], dim a multiple of BLOCK, zeros in the padding. Raises InvariantError.
 
         seed: 0 to 2**64 - 1, for the random rounding of momentum. frozen: parameters that exchanges must not change.
+        policy: plain averaging unless given. variances: those of the model's batch normalisations.
         """
         if x.dtype != np.float32 or x.ndim != 1 or x.size % BLOCK or not 0 < x.size <= MODEL_BLOCKS_MAX * BLOCK:
             raise InvariantError(f"a mixer for {x.dtype}{x.shape}: expected float32[n * {BLOCK}]")
@@ -115,12 +120,10 @@ class Mixer:
         self._every_block = np.arange(self.n_blocks, dtype=np.int32)
         self._surveyed = 0  # blocks measured since `_survey` last began with the first
         self.unreadable = UnreadableBlocks(self.n_blocks)
-        self.variances = RunningVariances([])  # of batch normalisations
-        self.trust: Trust | None = None  # None: every peer is followed
-        self._draw = np.random.default_rng(seed)  # of the coordinates that are left of a move
-        self.pull: SteadyPull | None = None  # of a node that cannot know otherwise whether data are alike
-        self.correction: DriftCorrection | None = None  # of one whose data are not
-        self.importance: np.ndarray | None = None  # float32[blocks], positive: weights of their drifts in an offer
+        self.policy = policy or Policy()
+        self.variances = variances or RunningVariances([])
+        self._draw = np.random.default_rng(seed)  # of the coordinates that stay of an update
+        self._applied_in_part = 0
         self._range_median = 0.0  # 0: not yet known
         self._offers = self._answers = self._applied = 0
         self._blocks_mixed = self._blocks_failed = self._blocks_refused = self._momentum_mixed = 0
@@ -129,7 +132,7 @@ class Mixer:
     def offer(
         self, x: np.ndarray, fraction: float, skip_in_flight: bool, momentum: Averaged = None, bits: int = 4
     ) -> Offer | None:
-        """Offer the blocks that drifted most since they were last mixed, and mark them as in flight.
+        """Offer the blocks with the highest scores by the policy, and mark them as in flight.
 
         Returns None if no block can be offered: each is in flight, frozen or not finite.
         fraction: share of the blocks that are not frozen, 0 < fraction <= 1; at most offer_blocks_max blocks are taken.
@@ -141,8 +144,7 @@ class Mixer:
         self._survey(x)
         # At least 0: a checkpoint writes a large array some exchanges later than their count.
         ages = np.maximum(self._exchanges() - self._mixed_in, 0)
-        drift = self._drift if self.importance is None else self._drift * self.importance
-        score = drift + AGE_SCORE * ages.astype(np.float32)
+        score = self.policy.scores(self._drift, ages)
         is_open = (self._drift >= 0.0) & ~self.frozen.blocks
         if skip_in_flight:
             is_open &= self._in_flight == 0
@@ -193,10 +195,10 @@ class Mixer:
                 offer.blocks, offer.range_codes, offer.checks, offer.symbols,
                 np.zeros(n, np.bool_) if unmoved is None else unmoved, levels, codes, failed,
             )  # fmt: skip
-            by = displacement(offer.range_codes, offer.bits, 1)
-            share = self._follow(x, _move(peer, offer.blocks, levels, by, sums[-1]), ranges_before)
+            update = _update(peer, offer.blocks, levels, displacement(offer.range_codes, offer.bits, 1), sums[-1])
+            share = self._follow(x, update, ranges_before)
         self._answers += 1
-        self._on_moved(offer.blocks, by, levels, failed)
+        self.policy.learn(update, failed)
         own, momentum_mixed = None, 0
         if offer.momentum is not None and momentum is not None and share == 1.0 and not failed.all():
             mixed = offer.blocks[~failed]
@@ -238,10 +240,11 @@ class Mixer:
                 x, self.ref, self.ranges, self._range_median or RANGE_FIRST, offered.bits,
                 blocks, range_codes, levels, answer.range_codes, answer.failed,
             )  # fmt: skip
-            by = displacement(range_codes, offered.bits, -1)
-            share = self._follow(x, _move(peer, blocks, levels, by, sums[-1]), ranges_before)
+            update = _update(peer, blocks, levels, displacement(range_codes, offered.bits, -1), sums[-1])
+            share = self._follow(x, update, ranges_before)
         self._applied += 1
-        self._on_moved(blocks, by, levels, answer.failed)
+        self._applied_in_part += share < 1.0 and update.length > 0.0
+        self.policy.learn(update, answer.failed)
         asked, taken, failed = range_codes == ASKS_FOR_VALUES, np.zeros(0, np.int64), answer.failed.copy()
         if answer.copies is not None and share == 1.0:
             with self.frozen.held(x, self.ref):
@@ -256,31 +259,26 @@ class Mixer:
         statistics = self._record(blocks, failed, momentum_mixed, sums[0] - taken.size, *sums[1:])
         return replace(statistics, taken=tuple(blocks[taken].tolist()))
 
-    def _follow(self, x: np.ndarray, move: Move, ranges: np.ndarray) -> float:
-        """A peer has moved x: take back what it is not trusted with. Returns the share of its move that is left.
+    def _follow(self, x: np.ndarray, update: Update, ranges: np.ndarray) -> float:
+        """Drop the part of an update to x that the policy does not allow. Returns the share that stays.
 
-        The move's levels become those that are left. ranges: of its blocks before.
+        The update's levels become those that stay. ranges: of its blocks before the exchange.
         """
-        if self.trust is None:
-            return 1.0
-        share, levels, blocks = self.trust.share_of(move), move.levels, move.blocks
-        has_moved = move.length > 0.0
+        share, levels, blocks = self.policy.share_of(update), update.levels, update.blocks
+        has_changed = update.length > 0.0
         if share < 1.0:
-            move.take_from(x, self.ref)
-            levels *= self._draw.random(levels.shape, np.float32) < share * share  # some coordinates move in full
-            move.add_to(x, self.ref)
-            has_moved = bool(levels.any())
+            update.take_from(x, self.ref)
+            levels *= (
+                self._draw.random(levels.shape, np.float32) < share * share
+            )  # each coordinate in full or not at all
+            update.add_to(x, self.ref)
+            has_changed = bool(levels.any())
         self.variances.widen(x)
-        if has_moved and not self.trust.accepts(move, x, self.ref):
+        if has_changed and not self.policy.accepts(update, x, self.ref):
             levels[:] = share = 0
-        if share < 1.0:  # else the next move could be so much longer
+        if share < 1.0:  # otherwise the next update could be that much longer
             self.ranges[blocks] = ranges + np.float32(share) * (self.ranges[blocks] - ranges)
         return share
-
-    def _on_moved(self, blocks: np.ndarray, by: np.ndarray, levels: np.ndarray, failed: np.ndarray) -> None:
-        for learner in (self.pull, self.correction):
-            if learner is not None:
-                learner.on_moved(blocks, by, levels, failed)
 
     def give_up(self, blocks: np.ndarray) -> None:
         """Stop waiting for an answer about these blocks. Raises InvariantError if one is not in flight."""
@@ -343,6 +341,7 @@ class Mixer:
             offers=self._offers,
             answers=self._answers,
             applied=self._applied,
+            applied_in_part=self._applied_in_part,
             blocks_mixed=self._blocks_mixed,
             blocks_failed=self._blocks_failed,
             blocks_refused=self._blocks_refused,
@@ -428,13 +427,13 @@ class Mixer:
 
 
 def warm_up() -> None:
-    """Compile every kernel of an exchange, or load it from the cache: two equal models of one block exchange."""
+    """Compile every kernel of an exchange, or load it from the cache: two models of one block exchange."""
     x, y = np.ones((2, BLOCK), np.float32)
     i, j = Mixer(x), Mixer(y)
     momentum = np.ones(BLOCK, np.float32)
-    trust = Trust()
-    trust.on_slope(x, 1.0)
-    trust.share_of(_move(b"", np.zeros(1, np.int32), np.ones(BLOCK, np.int8), np.ones(1, np.float32), 1.0))
+    trust = Trust(TrustConfig())
+    trust.on_gradient(x, 1.0)
+    trust.share_of(_update(b"", np.zeros(1, np.int32), np.ones(BLOCK, np.int8), np.ones(1, np.float32), 1.0))
     for averaged in (momentum, SecondMoments(momentum)):
         offer = i.offer(x, 1.0, skip_in_flight=True, momentum=averaged)
         assert offer is not None
@@ -445,9 +444,9 @@ def warm_up() -> None:
     j.load_fragment(y, y, fragment)
 
 
-def _move(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray, squares: float) -> Move:
-    """levels: int8[n * BLOCK], not copied. squares: the sum of the squares of what the move has added."""
-    return Move(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
+def _update(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray, squares: float) -> Update:
+    """levels: int8[n * BLOCK], not copied. squares: the sum of the squares of what the update has added."""
+    return Update(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
 
 
 def _highest(score: np.ndarray, count: int) -> np.ndarray:

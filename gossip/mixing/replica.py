@@ -8,7 +8,7 @@ owner may train x in place. Only one thread changes a Replica, so nothing here l
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -20,8 +20,11 @@ from gossip.codec.offer import Offer, Offered
 from gossip.errors import InvariantError
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.mixer import Mixer, MixStatistics
+from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 
@@ -53,11 +56,27 @@ class Replica:
     """x: float32[n * BLOCK], the parameters, padded with zeros to whole blocks. Changed in place, never replaced."""
 
     def __init__(
-        self, x: Vector, optimizer: OptimizerState, frozen: Frozen, *, seed: int, shares_momentum: bool
+        self,
+        x: Vector,
+        optimizer: OptimizerState,
+        frozen: Frozen,
+        *,
+        seed: int,
+        shares_momentum: bool,
+        running_variances: Sequence[tuple[slice, slice]] = (),
+        has_own_data: bool = False,
+        config: PolicyConfig = BUILT_IN_TRAINER,
     ) -> None:
-        """seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it."""
+        """Builds the mixer and its policy, for any trainer.
+
+        seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it.
+        running_variances: where x has the means and the variances of each batch normalisation. has_own_data: other
+        members' labels are unknown.
+        """
         self.x, self.frozen = x, frozen
-        self.mixer = Mixer(x, seed, frozen)
+        statistics = [span for both in running_variances for span in both]
+        self.policy = ExchangePolicy(x.size // BLOCK, config, statistics, has_own_data)
+        self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances))
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
         self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
@@ -85,7 +104,7 @@ class Replica:
     def offer(
         self, exchange_id: int, fraction: float, skip_in_flight: bool, with_momentum: bool = False, bits: int = 4
     ) -> Offer | None:
-        """Offer the blocks that moved most, see `Mixer.offer`; None if none can be."""
+        """Offer blocks, see `Mixer.offer`; None if none can be."""
         momentum = self._shared_momentum if with_momentum else None
         offer = self.mixer.offer(self.x, fraction, skip_in_flight, momentum, bits)
         if offer is not None:

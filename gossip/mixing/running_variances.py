@@ -3,7 +3,7 @@
 A member's variance is that within its own samples. Where two members' means differ, the variance of both their samples
 together is larger than the average of their two: by the square of how far an exchange moves each mean. (The sum over
 all members of variance + mean**2 stays as it was, so that in the end all hold the variance of everybody's samples.)
-Members with other classes each would otherwise end with variances many times too small, and with a model that takes
+Members with different classes would otherwise end with variances many times too small, and with a model that takes
 every sample for one class.
 """
 
@@ -29,8 +29,8 @@ class RunningVariances:
         )
         self._before = self._added = np.zeros(0, np.float32)
 
-    def mend(self, x: Vector) -> None:
-        """Exchanges may have rounded a variance to below 0: it is 0 then."""
+    def clip(self, x: Vector) -> None:
+        """Set variances to 0 that exchanges have rounded to below 0."""
         x[self._variances] = np.maximum(x[self._variances], 0.0)
 
     def widened(self, x: Vector) -> contextlib.AbstractContextManager[None]:

@@ -1,6 +1,6 @@
 """Adam's second moments, as far as exchanges may average them. The arithmetic is in kernels/second_moments.py.
 
-A peer that tells of tiny moments would make our steps as long as it likes. So whoever has the first moments m too keeps
+A peer that reports tiny moments would make our steps as long as it likes. So whoever has the first moments m too keeps
 the second ones above `least`: then no step is longer than the learning rate, as Adam itself has it for steady
 gradients. The trainer does this at once, a user's loop when it takes them over (torch/parameters.py).
 """
@@ -18,8 +18,7 @@ from gossip.kernels import second_moments as kernels
 from gossip.kernels.blocks import BLOCK
 
 Vector = NDArray[np.float32]
-LOOKED_AT = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
-IMPORTANCE_MIN = 0.03  # a block that hardly matters is offered too, once it has moved six times as far as others
+SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
 
 
 class SecondMoments(NamedTuple):
@@ -53,24 +52,22 @@ class SecondMoments(NamedTuple):
     def _scale(self) -> tuple[float, float]:
         """Mean and largest of our squares; 0 where there are none, or one is not finite."""
         rows = self.squares.reshape(-1, BLOCK)
-        some = rows[:: 1 + len(rows) // LOOKED_AT]
+        some = rows[:: 1 + len(rows) // SAMPLED_MAX]
         unit = float(some.mean(dtype=np.float64))
         return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
 
 
-def importance(squares: Vector) -> Vector:
+def importance(squares: Vector, floor: float) -> Vector:
     """How much the loss depends on each block, float32[n] with a mean of about 1: the size of its gradients.
 
-    Adam moves all parameters about equally far, so how far a block has moved says little about what an exchange of it
-    is worth. Three members with other digits each end .1 to .2 point higher where they offer by both, for the same
-    bytes. squares: float32[n * BLOCK]. A block without gradients counts as a usual one.
+    squares: float32[n * BLOCK]. floor: the least value returned. A block without gradients counts as an average one.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         roots = np.sqrt(squares.reshape(-1, BLOCK).mean(axis=1))
     is_known = np.isfinite(roots) & (roots > 0.0)
     found = np.ones(len(roots), np.float32)
     if is_known.any():
-        found[is_known] = np.maximum(roots[is_known] / roots[is_known].mean(), IMPORTANCE_MIN)
+        found[is_known] = np.maximum(roots[is_known] / roots[is_known].mean(), floor)
     return found
 
 

@@ -57,10 +57,13 @@ class Node:
         self.greetings = PeerGreetings(self.membership)
         self.links = Links(self.membership, rng)
         self.partners = Partners(self.membership, rng)
-        self.exchanges = Exchanges(settings.incarnation, rng.getrandbits(31), settings.bits, settings.key)
-        self.credit = OfferCredit(self.membership)
+        thresholds = settings.thresholds
+        self.exchanges = Exchanges(
+            settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
+        )
+        self.credit = OfferCredit(self.membership, thresholds.credit)
         self.pacing = Pacing(self.exchanges, settings, self._run_size)
-        self.batching = BatchSize(self.membership, settings.batch) if settings.is_batch_free else None
+        self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = Progress(
             self.membership, settings.samples_total, settings.time_s, settings.target_accuracy, settings.plateau
@@ -246,13 +249,13 @@ class Node:
             case msg.Holdings() as holdings:
                 return self.chunks.on_holdings(peer, holdings, now, linked)
             case msg.PieceRequest() as request:
-                return self.chunks.on_request(peer, request, self.pacing.is_line_busy(now), now)
+                return self.chunks.on_request(peer, request, self.pacing.is_link_busy(now), now)
             case msg.SharedList() as shared:
                 return self.shared.on_list(peer, shared, now) if self.settings.holds_out_own else []
             case msg.SharedRequest() as request:
-                return self.shared.on_request(peer, request, self.pacing.is_line_busy(now))
+                return self.shared.on_request(peer, request, self.pacing.is_link_busy(now))
             case msg.WorkRequest() as request:
-                step_s, is_busy = self.life.done.step_s, self.pacing.is_line_busy(now)
+                step_s, is_busy = self.life.done.step_s, self.pacing.is_link_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
             case msg.GreetingsRequest():
                 return [ev.Send(peer, self.greetings.listed(self.vouching.heard))]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
+from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, KeptKeys
 
@@ -33,6 +34,7 @@ class RunSettings:
     fragments: int  # the number of fragments in which a newcomer receives the model
     checkpoint_every_s: float = 60.0
     holds_out_own: bool = False  # each node tests the model on samples that only it has
+    thresholds: ExchangeConfig = DEFAULTS  # only simulations have others
 
     def of_node(self, **own: Any) -> NodeSettings:
         """Returns the settings of one node: these, and the node's `own` fields."""

@@ -2,8 +2,9 @@
 
 A node sees only its peer's bytes; the audit sees both models. It requires that
 - an exchange is answered once, and its answer applied once;
-- the answer comes from the node that got the offer, and tells by how much that node has really moved;
-- the movements of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
+- the answer comes from the node that got the offer, and says by how much that node has really moved;
+- the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
+- where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
 - a block that could be read moves towards the one offered, never away from it.
 """
 
@@ -32,6 +33,7 @@ class ExchangeAudit:
 
     def __init__(self) -> None:
         self.mixed = 0  # answers applied
+        self.mixed_in_part = 0  # of these: the offerer's policy dropped some or all of the update
         self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
         self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
         self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
@@ -74,16 +76,21 @@ class ExchangeAudit:
         before: NDArray[np.float32],
         after: NDArray[np.float32],
         taken: NDArray[np.int64],
+        is_partial: bool,
     ) -> None:
-        """taken: the unreadable blocks, which may have been copied from the peer."""
+        """taken: the unreadable blocks, which may have been copied from the peer. is_partial: as the mixer says."""
         theirs = self._moved.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
+        self.mixed_in_part += is_partial
         if peer in self.liars:
             return
         if theirs is None:
             raise InvariantError(f"broken: exchange {exchange} is mixed once, by an answer that {peer} gave")
-        left = np.delete(np.abs(after - before + theirs).reshape(-1, BLOCK), taken, 0)
+        left = np.abs(after - before + theirs)
+        if is_partial:
+            left = np.minimum(left, np.abs(after - before))
+        left = np.delete(left.reshape(-1, BLOCK), taken, 0)
         require(left.max(initial=0) <= _rounding(before), f"the sum of both sides of {exchange} is kept")
 
 
@@ -106,26 +113,26 @@ class AuditedWorkers(InlineWorkers):
         """names: of all nodes, by key."""
         super().__init__(world, machine, trainer, every_steps)
         self._audit, self._name, self._names = audit, machine.name, names
-        trainer.replica.mixer.trust = None  # what one side takes back the other has made
 
     def _do(self, effect: ev.Effect) -> None:
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             super()._do(effect)
             return
         trainer, before = self._trainer, self._trainer.x.copy()
-        moves_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.unreadable.blocks()
+        counts_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.unreadable.blocks()
         super()._do(effect)
-        moves = trainer.replica.mixer.statistics()
+        counts = trainer.replica.mixer.statistics()
         if isinstance(effect, ev.PickBlocks):
-            if moves.offers > moves_before.offers:
+            if counts.offers > counts_before.offers:
                 self._audit.on_offer((self._name, effect.exchange_id), before)
         elif isinstance(effect, ev.Respond):
-            if moves.answers > moves_before.answers:
+            if counts.answers > counts_before.answers:
                 asker = self._names[effect.peer], effect.header.number
                 self._audit.on_answer(asker, self._name, before, trainer.x)
-        elif moves.applied > moves_before.applied:
+        elif counts.applied > counts_before.applied:
             own = self._name, effect.header.number
-            self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost_before)
+            is_partial = counts.applied_in_part > counts_before.applied_in_part
+            self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost_before, is_partial)
 
 
 def require(holds: bool, rule: str) -> None:

@@ -25,9 +25,8 @@ from gossip.codec.offer import Offer, Offered
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
-from gossip.mixing.frozen import Frozen
-from gossip.mixing.heterogeneity import displacement
 from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
+from gossip.mixing.update import displacement
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
@@ -45,8 +44,8 @@ APART = 3.0  # of Dissensus: so where a quarter of the members are bad, they und
 class RandomWeights(Mixer):
     """The model is replaced by random weights of its initial size before each exchange."""
 
-    def __init__(self, x: NDArray[np.float32], seed: int, frozen: Frozen) -> None:
-        super().__init__(x, seed, frozen)
+    def __init__(self, x: NDArray[np.float32], seed: int, *others: Any) -> None:
+        super().__init__(x, seed, *others)
         sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
         self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
 
@@ -168,8 +167,8 @@ class Fail(Pull):
 class _Observer(_Liar):
     """Claims values made up from those that its peers offered."""
 
-    def __init__(self, x: NDArray[np.float32], seed: int, frozen: Frozen) -> None:
-        super().__init__(x, seed, frozen)
+    def __init__(self, x: NDArray[np.float32], seed: int, *others: Any) -> None:
+        super().__init__(x, seed, *others)
         # The mean of peers' values, relative to our own: these move on with every step, about as fast as the others'.
         self._offsets = np.zeros((self.n_blocks, BLOCK), np.float32)
         self._variance = np.zeros_like(self._offsets)  # of peers' values

@@ -35,6 +35,7 @@ from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers
 from gossip.sim.conditions import Conditions, Partition
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimNode, SimSwarm
+from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS, Training
 from gossip.spec import Experiment
 from gossip.spec.run_settings import run_settings
@@ -53,7 +54,7 @@ EXCHANGE_FIRST_S, EXCHANGE_S = 1e-4, 3.8e-9  # each of an exchange's three tasks
 ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
 ACQUAINTED_S = 2.0  # after this time, nodes that begin together are told each other's speed
 RETURN_S = (2.0, 20.0)  # from a node's crash to its restart or replacement: least and most
-KEYS_LOOK_S = 0.2  # between two looks at whether bad members should take new keys
+KEYS_POLL_S = 0.2  # between two checks of whether bad members should take new keys
 MEMBER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
 FULLY_EVALUATED_MAX = 100  # with more nodes each is evaluated on a part of the held-out samples
@@ -72,6 +73,7 @@ class Plan:
     workload: str = "real"  # one of WORKLOADS
     together: bool = False  # all nodes begin at once and know each other; else they join within a second
     bad: BadMembers | None = None
+    tuning: Tuning = SHIPPED
 
     def __post_init__(self) -> None:
         """Raises SpecError where bad members are asked for that cannot be."""
@@ -117,7 +119,7 @@ class Simulation:
     ) -> None:
         self.experiment, self.plan, self.console = experiment, plan, console
         warm_up(console.on_warm_up)
-        self.workload = WORKLOADS[plan.workload](experiment)
+        self.workload = WORKLOADS[plan.workload](experiment, plan.tuning.policy)
         check_memory(self.workload.node_bytes, plan.nodes)
         parameters = self.workload.parameters
         step_s = plan.step_s or modelled_step_s(experiment, parameters)
@@ -130,7 +132,8 @@ class Simulation:
             answer_bytes=answer_bytes,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
         )
-        self.swarm = SimSwarm(plan.seed, run_settings(experiment, self.workload.fragments), plan.conditions.network())
+        settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
+        self.swarm = SimSwarm(plan.seed, settings, plan.conditions.network())
         self.swarm.events_kept = 0  # events.jsonl holds them all
         self.swarm.on_event, self.swarm.on_end = self._record, self._on_end
         console.view.now = self.swarm.world.now
@@ -258,11 +261,11 @@ class Simulation:
 
     def _join(self, is_bad: bool = False) -> None:
         """Add a node that joins through up to three others; if all have ended, it founds a swarm of its own."""
-        doors = [node.name for node in self.swarm.alive() if node.name not in self._unreachable]
-        if doors or not self._living:
+        seeds = [node.name for node in self.swarm.alive() if node.name not in self._unreachable]
+        if seeds or not self._living:
             if is_bad:
                 self._returned.add(f"n{len(self.stories)}")
-            self._add(tuple(self._rng.sample(doors, min(3, len(doors)))))
+            self._add(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
         else:
             self.swarm.world.after(ARRIVE_WITHIN_S, self._join, is_bad)  # no living node can be dialed yet
 
@@ -311,7 +314,7 @@ class Simulation:
             for _ in bad:
                 self._join(is_bad=True)
             done += 1
-        self.swarm.world.after(KEYS_LOOK_S, self._change_keys, done)
+        self.swarm.world.after(KEYS_POLL_S, self._change_keys, done)
 
     def _schedule_death(self) -> None:
         if self.plan.conditions.churn_per_min:

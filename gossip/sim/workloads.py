@@ -17,6 +17,7 @@ from gossip.codec.fragment import fragment_count
 from gossip.data.store import Dataset, load_dataset
 from gossip.engine import Workers
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
 from gossip.models.interface import FlatModel
 from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -68,16 +69,21 @@ class Workload(Protocol):
         """
 
     def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
-        """What is wrong with this node's training, as far as that is new. event: what the node has just told."""
+        """What is wrong with this node's training, as far as that is new. event: what the node has just reported."""
 
 
 class Training:
     """Training with the shipped trainer, on any model."""
 
-    def __init__(self, experiment: Experiment, model: FlatModel, dataset: Dataset) -> None:
+    def __init__(
+        self, experiment: Experiment, model: FlatModel, dataset: Dataset, policy: PolicyConfig = BUILT_IN_TRAINER
+    ) -> None:
         self.model, self.dataset = model, dataset
-        self._experiment = experiment
+        self._experiment, self._policy = experiment, policy
         self._trainers: dict[str, Trainer] = {}
+        # Of the nodes that have ended: exchanges they completed as the offerer, and how often their defence dropped or
+        # reverted an update that the peer has kept. The latter change the sum of the two models.
+        self.exchanges = self.one_sided = 0
         probe = self._trainer(0, 0, dataset)
         self.parameters, self.fragments = probe.replica.frozen.exchanged, probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
@@ -97,7 +103,10 @@ class Training:
 
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         trainer = self._trainers.pop(machine.name)
-        share = trainer.replica.mixer.statistics().failed_share_recent
+        mixed = trainer.replica.mixer.statistics()
+        share = mixed.failed_share_recent
+        self.exchanges += mixed.applied
+        self.one_sided += mixed.applied_in_part + trainer.policy.trust.reverted_late
         if not (trainer.steps or is_given) or not trainer.replica.is_finite():
             return Learnt(trainer.steps, trainer.samples, failed_share=share)
         found = trainer.evaluate(full=on_all_samples)
@@ -113,17 +122,25 @@ class Training:
     def _trainer(self, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
         experiment = self._experiment
         indices = experiment.indices_of(shard, self.dataset.train_labels)
-        numbers = {"order_seed": order_seed, "shard_number": shard}
-        return Trainer(experiment.train, experiment.seed, self.model, dataset, indices, **numbers)
+        return Trainer(
+            experiment.train,
+            experiment.seed,
+            self.model,
+            dataset,
+            indices,
+            order_seed=order_seed,
+            shard_number=shard,
+            policy=self._policy,
+        )
 
 
 class StandIn(Training):
     """Training on a quadratic loss of a few blocks, which stand for all parameters of the experiment's model."""
 
-    def __init__(self, experiment: Experiment) -> None:
+    def __init__(self, experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> None:
         classes = len(experiment.recipe.classes)
         parameters = sum(layer.parameters for layer in experiment.layers)
-        super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes))
+        super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes), policy)
         self._blocks = -(-parameters // BLOCK)
         self._is_whole = self.model.dim == parameters
         if not self._is_whole:
@@ -154,20 +171,21 @@ class Talking:
         return iter(())
 
 
-def _real(experiment: Experiment) -> Workload:
+def _real(experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> Workload:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
-    return Training(experiment, model_of(experiment), dataset)
+    return Training(experiment, model_of(experiment), dataset, policy)
 
 
-def _quadratic(experiment: Experiment) -> Workload:
+def _quadratic(experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> Workload:
     """A quadratic loss, with the experiment's shards, rates and message sizes."""
     train = msgspec.structs.replace(experiment.train, augment=())
     data = msgspec.structs.replace(experiment.data, sample="")  # of a data set that is not loaded
-    return StandIn(msgspec.structs.replace(experiment, train=train, data=data))
+    return StandIn(msgspec.structs.replace(experiment, train=train, data=data), policy)
 
 
-WORKLOADS: dict[str, Callable[[Experiment], Workload]] = {
+# Each takes an experiment and, optionally, the config of the exchange policy.
+WORKLOADS: dict[str, Callable[..., Workload]] = {
     "real": _real,
     "quadratic": _quadratic,
-    "none": Talking,
+    "none": lambda experiment, policy=BUILT_IN_TRAINER: Talking(experiment),
 }

@@ -57,7 +57,7 @@ class AnyTrainer(Protocol):
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     @property
-    def are_data_alike(self) -> bool: ...  # whether other members' data seem to be like ours
+    def are_data_alike(self) -> bool: ...  # whether the members' data seem to be IID
 
     # The core sets these.
     period: int  # steps between two reports
@@ -113,6 +113,5 @@ def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: floa
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     recent = trainer.replica.mixer.statistics()
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    distance, pull = recent.relative_distance_recent, trainer.replica.mixer.pull
-    likeness = trainer.are_data_alike, pull is not None and pull.is_steady
-    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, distance, *likeness)
+    heterogeneity = trainer.are_data_alike, trainer.replica.mixer.policy.seems_non_iid
+    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, recent.relative_distance_recent, *heterogeneity)

@@ -24,12 +24,11 @@ from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.common_samples import CommonSamples, Gifts, Samples, spread
+from gossip.mixing.common_samples import CommonSamples, Samples, SharedSamples, spread
+from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.heterogeneity import SteadyPull, are_labels_alike, entropy
+from gossip.mixing.heterogeneity import are_labels_alike, entropy
 from gossip.mixing.replica import Replica
-from gossip.mixing.running_variances import RunningVariances
-from gossip.mixing.trust import Trust
 from gossip.models.interface import Diagnosing, Evaluation, FlatModel, Layered, knows_start, segments_of, variances_of
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
@@ -45,10 +44,10 @@ PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: abou
 # may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
 COMPARE_SAMPLES = 250
 ACCURACY_FROM = 100  # held-out samples: on fewer, a good model may look poor by chance
-# A gradient on common samples is found after so many steps, which takes 1.6 % of their time, and in each of the first.
-SLOPE_EVERY, SLOPES_AT_ONCE = 64, 2
 LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
-LOOKED_AT = 0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
+HEALTH_RATE_MIN = (
+    0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
+)
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 LINEAR_MAX = 4.0  # the rate grows linearly up to this multiple of the usual batch, beyond it with the square root
 
@@ -70,6 +69,7 @@ class Trainer:
         *,
         order_seed: int,
         shard_number: int = 0,
+        policy: PolicyConfig = BUILT_IN_TRAINER,
     ) -> None:
         """shard: int64[m], indices of this node's training samples, or who deals them out as they arrive.
 
@@ -89,8 +89,11 @@ class Trainer:
             Frozen(segments_of(model), model.dim),
             seed=order_seed,
             shares_momentum=spec.shared_momentum > 0.0,
+            running_variances=variances_of(model),
+            has_own_data=dataset.is_own,
+            config=policy,
         )
-        self.replica.mixer.variances = RunningVariances(variances_of(model))
+        self.policy = self.replica.policy
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation)
         self.steps = 0
@@ -111,22 +114,18 @@ class Trainer:
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
-        if dataset.is_own:
-            self.replica.mixer.pull = SteadyPull(self.replica.mixer.n_blocks)
         self.health = self._new_health()
         # Chunks are fair samples of the whole.
         own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
         self._own_labels = own
         self._choose_probe()
-        running = [span for both in variances_of(model) for span in both]
-        self.trust = self.replica.mixer.trust = Trust(statistics=running)
         self.common: CommonSamples | None = None
-        self._gifts = Gifts(model.classes if isinstance(model, Layered) else 0)
+        self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images, labels = dataset.train_images, dataset.train_labels
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
             self._judge_by(spread(images, labels, shard.here()))
         elif dataset.is_own:
-            self._gifts.add(images, labels, shard)
+            self._shared.add(images, labels, shard)
         else:
             self._judge_by(spread(images, labels, np.arange(len(labels))))
 
@@ -153,7 +152,7 @@ class Trainer:
         if self.replica.frozen.any and knows_start(self.model):
             self.replica.frozen.copy(self.model.init(self._seed), self.x, self.replica.mixer.ref)
         self.replica.end_loading(is_whole=True)
-        self.trust.forget_moves()
+        self.policy.on_new_state()
         if ramp_steps:
             self._ramp_from, self._ramp_steps = self.steps, ramp_steps
         self._times.restart()
@@ -187,6 +186,8 @@ class Trainer:
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
         """The steps since the last report, with what was measured of them: see `steps_done`."""
         self._steps_reported = self.steps
+        if self.policy.config.offer.by_importance and (moments := self.optimizer.second_moments) is not None:
+            self.policy.on_second_moments(moments.squares)
         done = steps_done(self, loss, step_s, step_cpu_s)
         return replace(done, epoch_samples=self.batches.sampler.epoch_samples, guess_loss=self._guess_loss)
 
@@ -206,16 +207,16 @@ class Trainer:
         If that is not finite, x is overwritten with NaN, and `broke_at` says where it went wrong, if the model can
         tell.
         """
-        self._find_slope()
+        self._find_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self.model.loss_and_grad(self.x, images, labels, self.gradient)
-        if self.trust.on_own_loss(loss, self.x, self.replica.mixer.ref):
+        if self.policy.trust.on_own_loss(loss, self.x, self.replica.mixer.ref):
             loss = self.model.loss_and_grad(self.x, images, labels, self.gradient)
         self.health.on_loss(self.steps, loss)
         if math.isfinite(loss):
             rate = self._learning_rate()
             # Steps at both ends of the schedule are meant to be tiny.
-            before = self.health.before(self.steps, self.x) if rate > LOOKED_AT * self.learning_rate else None
+            before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
             self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
@@ -225,20 +226,24 @@ class Trainer:
         self._log.on_step(loss, self.batch)
         self.steps += 1
         self.samples += self.batch
+        if self.policy.config.drift.enabled:
+            self.policy.on_steps(self.steps)
+            with self.replica.frozen.held(self.x):
+                self.policy.correct(self.x, slice(0, self.x.size), self.steps, in_advance=False)
         self.progress = min(1.0, self.progress + self._progress_per_step)
         return loss
 
-    def _find_slope(self) -> None:
-        """Tell the way in which the loss on common samples rises, where that is due."""
-        if self.common is None or (self.steps % SLOPE_EVERY and self.common.batches >= SLOPES_AT_ONCE):
+    def _find_common_gradient(self) -> None:
+        """Give the policy a gradient on the common samples, if it wants one."""
+        if self.common is None or not self.policy.wants_gradient(self.steps, self.common.batches):
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
-        self.trust.on_slope(self.gradient, loss)
+        self.policy.trust.on_gradient(self.gradient, loss)
         if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
-            self.health.on_harmful(self.trust.distrusted)
+            self.health.on_harmful(self.policy.trust.distrusted)
 
     def _judge_by(self, samples: Samples) -> None:
-        """From now on, moves of peers are tried on these."""
+        """From now on, updates of peers are tried on these."""
         common = self.common = CommonSamples(self.model, samples)
 
         def gradient() -> NDArray[np.float32]:
@@ -246,7 +251,7 @@ class Trainer:
             common.next_batch(self.x, self.batch, found)
             return found
 
-        self.trust.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
+        self.policy.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
     def _on_divergence(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> None:
         """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""
@@ -267,7 +272,9 @@ class Trainer:
         self._probe_images = np.ascontiguousarray(images[::stride][:PROBE_SAMPLES])
         self._probe_labels = np.ascontiguousarray(labels[::stride][:PROBE_SAMPLES])
         own = self._probe_labels if self._own_labels is None else self._own_labels
-        self.are_data_alike = not self._dataset.is_own and are_labels_alike(own, self._probe_labels)
+        self.are_data_alike = not self._dataset.is_own and are_labels_alike(
+            own, self._probe_labels, self.policy.config.heterogeneity
+        )
         self._guess_loss = entropy(self._probe_labels)
         self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
 
@@ -319,8 +326,8 @@ class Trainer:
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes:
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
-            self._gifts.add(images, labels, np.arange(len(labels)))
-            if self._dataset.is_own and not self._dataset.is_given and (fair := self._gifts.fair()):
+            self._shared.add(images, labels, np.arange(len(labels)))
+            if self._dataset.is_own and not self._dataset.is_given and (fair := self._shared.fair()):
                 self._judge_by(fair)
 
     def show_work(self, number: int) -> Work | str:

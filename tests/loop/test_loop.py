@@ -26,6 +26,7 @@ from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import read_saved_member
 from gossip.mixing.mixer import Mixer
+from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface import events as ev
@@ -501,7 +502,7 @@ def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
     weights = Weights()
     loop = ExternalTrainer(model(weights), seed=1)
     loop.is_alone = False
-    pull = np.arange(1, dtype=np.int32), np.ones(1, np.float32), np.ones(256, np.int8), np.zeros(1, np.bool_)
+    update = Update(b"", np.arange(1, dtype=np.int32), np.ones((1, 256), np.int8), np.ones(1, np.float32), 1.0)
 
     def step() -> float:
         before = float(loop.x[0])
@@ -511,7 +512,7 @@ def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
         return float(loop.x[0]) - before
 
     for _ in range(30):
-        loop.replica.mixer._on_moved(*pull)
+        loop.policy.learn(update, np.zeros(1, np.bool_))
         step()
     moved = step()
     assert moved > 0

@@ -10,8 +10,8 @@ import pytest
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.common_samples import SAMPLES_MAX, Gifts
-from gossip.mixing.peer_stats import Move
+from gossip.mixing.common_samples import SAMPLES_MAX, SharedSamples
+from gossip.mixing.update import Update
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.spec.members_data import parcel
@@ -19,13 +19,13 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
 
-def gifts_of(classes: int, *members: list[int]) -> Gifts:
+def shared_by(classes: int, *members: list[int]) -> SharedSamples:
     """members: the labels that each gives. An image is one pixel, the number of its member."""
-    gifts = Gifts(classes)
+    shared = SharedSamples(classes)
     for number, labels in enumerate(members):
         images = np.full((len(labels), 1, 1, 1), number, np.uint8)
-        gifts.add(images, np.array(labels, np.uint16), np.arange(len(labels)))
-    return gifts
+        shared.add(images, np.array(labels, np.uint16), np.arange(len(labels)))
+    return shared
 
 
 @pytest.mark.parametrize(
@@ -33,13 +33,13 @@ def gifts_of(classes: int, *members: list[int]) -> Gifts:
     [[[0, 1, 2] * 99], [[0, 1, 2] * 99] * 2, [[0, 1] * 99] * 4, [[0, 1, 2] * 99, *[[0, 1, 2]] * 5]],
     ids=["ours", "two members", "a class lacks", "a handful"],
 )
-def test_too_few_gifts_judge_nobody(members: list[list[int]]) -> None:
-    assert gifts_of(3, *members).fair() is None
+def test_too_few_shared_samples_judge_nobody(members: list[list[int]]) -> None:
+    assert shared_by(3, *members).fair() is None
 
 
 @pytest.mark.parametrize("usual", [30, 1_000])
 def test_who_gives_much_has_no_more_say(usual: int) -> None:
-    images, labels = gifts_of(4, [0] * 20_000, [1] * usual, [2] * usual, [3] * usual, [3] * usual).fair()
+    images, labels = shared_by(4, [0] * 20_000, [1] * usual, [2] * usual, [3] * usual, [3] * usual).fair()
     counts = np.bincount(images.ravel())
     assert counts.tolist() == [min(SAMPLES_MAX // 5, usual)] * 5
     assert (labels == np.minimum(images.ravel(), 3)).all()
@@ -47,11 +47,11 @@ def test_who_gives_much_has_no_more_say(usual: int) -> None:
 
 
 def test_rare_classes_are_among_them() -> None:
-    _, labels = gifts_of(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).fair()
+    _, labels = shared_by(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).fair()
     assert set(labels.tolist()) == set(range(100))
 
 
-def test_a_harmful_move_is_taken_back_once_members_have_shared() -> None:
+def test_a_harmful_update_is_reverted_once_members_have_shared() -> None:
     recipe = find_recipe("glyphs")
     data = load_dataset(recipe)
     model = build_model(
@@ -63,10 +63,12 @@ def test_a_harmful_move_is_taken_back_once_members_have_shared() -> None:
 
     def stays(peer: bytes, length: float) -> bool:
         levels = np.random.default_rng(1).choice(np.array([-1, 1], np.int8), (start.size // BLOCK, BLOCK))
-        move = Move(peer, np.arange(len(levels), dtype=np.int32), levels, np.full(len(levels), length, "f4"), length)
+        update = Update(
+            peer, np.arange(len(levels), dtype=np.int32), levels, np.full(len(levels), length, "f4"), length
+        )
         trainer.x[:] = start
-        move.add_to(trainer.x)
-        return bool(trainer.trust.share_of(move)) and trainer.trust.accepts(move, trainer.x)
+        update.add_to(trainer.x)
+        return bool(trainer.policy.trust.share_of(update)) and trainer.policy.trust.accepts(update, trainer.x)
 
     assert stays(b"honest", 1e-4)
     for digits in ((4, 5, 6), (7, 8, 9)):

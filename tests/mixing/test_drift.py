@@ -6,10 +6,14 @@ import numpy as np
 import pytest
 
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.drift import GAIN, KEPT_PER_STEP, DriftCorrection
-from gossip.mixing.heterogeneity import SteadyPull
+from gossip.mixing.config import DriftConfig, HeterogeneityConfig, PolicyConfig, TrustConfig
+from gossip.mixing.drift import DriftCorrection
 from gossip.mixing.mixer import Mixer
+from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.update import Update
 
+CONFIG = DriftConfig()
+ALWAYS = HeterogeneityConfig(iid_below=-2.0, non_iid_above=-2.0)
 BLOCKS, MEMBERS = 4, 4
 WHOLE = slice(0, BLOCKS * BLOCK)
 
@@ -17,13 +21,12 @@ WHOLE = slice(0, BLOCKS * BLOCK)
 class Members:
     """Each descends into a bowl of its own. The best model for all is the mean of their bottoms."""
 
-    def __init__(self, corrects: bool) -> None:
+    def __init__(self, corrects: bool, when: HeterogeneityConfig = ALWAYS) -> None:
         self.draw = np.random.default_rng(1)
         self.bottoms = self.draw.normal(5.0, size=(MEMBERS, BLOCKS * BLOCK)).astype(np.float32)
         self.xs = np.full_like(self.bottoms, 5.0)
-        self.mixers = [Mixer(x) for x in self.xs]
-        for mixer in self.mixers:
-            mixer.pull, mixer.correction = SteadyPull(BLOCKS), DriftCorrection(BLOCKS, 0) if corrects else None
+        config = PolicyConfig(drift=DriftConfig(enabled=corrects), trust=TrustConfig(enabled=False), heterogeneity=when)
+        self.mixers = [Mixer(x, policy=ExchangePolicy(BLOCKS, config, (), has_own_data=True)) for x in self.xs]
 
     def train(self, steps: int, every: int, delay: int = 0) -> float:
         """Returns how far the members are from the best model. delay: steps that an answer takes."""
@@ -31,10 +34,11 @@ class Members:
         for step in range(1, steps + 1):
             self.xs += np.float32(0.005) * (self.bottoms - self.xs)
             for x, mixer in zip(self.xs, self.mixers, strict=True):
-                if mixer.correction:
-                    x += advances.get(mixer, 0.0)
-                    advances[mixer] = mixer.correction.add_to(x, WHOLE, step)
-                    x -= advances[mixer]  # x is what peers see
+                mixer.policy.on_steps(step - 1)
+                x += advances.pop(mixer, 0.0)
+                if (advance := mixer.policy.correct(x, WHOLE, step)) is not None:
+                    advances[mixer] = advance
+                    x -= advance  # x is what peers see
             i, j = self.draw.permutation(MEMBERS)[:2]
             if step % every == 0 and (offer := self.mixers[i].offer(self.xs[i], 1.0, skip_in_flight=True)):
                 answers[step + delay] = i, offer.offered, self.mixers[j].respond(self.xs[j], offer)[0]
@@ -45,23 +49,23 @@ class Members:
 
 
 @pytest.mark.parametrize(("every", "delay", "most"), [(4, 0, 0.7), (4, 8, 0.7), (4, 60, 1.0), (100, 0, 1.0)])
-def test_members_stay_nearer_to_the_best_model_also_on_slow_lines(every: int, delay: int, most: float) -> None:
+def test_members_stay_nearer_to_the_best_model_also_on_slow_links(every: int, delay: int, most: float) -> None:
     """What corrects by old news may swing up instead."""
     assert Members(True).train(2_000, every, delay) < most * Members(False).train(2_000, every, delay)
 
 
-def test_a_correction_does_not_make_data_look_alike() -> None:
+def test_a_correction_does_not_make_data_look_iid() -> None:
     """Members would exchange less because it works, and then drop it."""
-    members = Members(True)
+    members = Members(True, HeterogeneityConfig())
     members.train(1_500, every=1)
-    assert all(mixer.pull.is_steady and not mixer.pull.are_data_alike for mixer in members.mixers)
+    assert all(mixer.policy.seems_non_iid and not mixer.policy.seems_iid for mixer in members.mixers)
 
 
 def test_running_statistics_and_failed_blocks_are_left_alone() -> None:
     """A variance could become negative."""
-    correction, x = DriftCorrection(2, 0, [slice(10, BLOCK)]), np.zeros(2 * BLOCK, np.float32)
+    correction, x = DriftCorrection(2, 0, CONFIG, [slice(10, BLOCK)]), np.zeros(2 * BLOCK, np.float32)
     blocks, failed = np.arange(2, dtype=np.int32), np.array([False, True])
-    correction.on_moved(blocks, np.ones(2, np.float32), np.full(2 * BLOCK, -1, np.int8), failed)
+    correction.add(Update(b"", blocks, np.full((2, BLOCK), -1, np.int8), np.ones(2, np.float32), 1.0), failed)
     correction.add_to(x, slice(0, x.size), 0)
     assert not x.any(), "without a step"
     correction.add_to(x, slice(0, x.size), 5)
@@ -71,7 +75,8 @@ def test_running_statistics_and_failed_blocks_are_left_alone() -> None:
 @pytest.mark.parametrize("copied_at", [(1, 2, 3, 40), (2, 4, 5, 30, 40), (39, 40, 40), (40,)])
 def test_every_step_is_corrected_once_however_the_copies_fall(copied_at: tuple[int, ...]) -> None:
     """An advance is set off against the steps that really follow."""
-    correction, x = DriftCorrection(1, 0), np.zeros(BLOCK, np.float32)
-    correction.on_moved(np.zeros(1, np.int32), np.ones(1, np.float32), np.ones(BLOCK, np.int8), np.zeros(1, np.bool_))
+    correction, x = DriftCorrection(1, 0, CONFIG), np.zeros(BLOCK, np.float32)
+    update = Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0)
+    correction.add(update, np.zeros(1, np.bool_))
     advance = [correction.add_to(x, slice(0, BLOCK), steps) for steps in copied_at][-1]
-    assert x - advance == pytest.approx(sum(GAIN * KEPT_PER_STEP**step for step in range(40)), rel=1e-4)
+    assert x - advance == pytest.approx(sum(CONFIG.gain * CONFIG.kept_per_step**step for step in range(40)), rel=1e-4)

@@ -1,34 +1,39 @@
-"""Whether other members' data are like ours, by labels and by what exchanges do."""
+"""Whether the members' data are IID, by labels and by what exchanges do."""
 
 import numpy as np
 import pytest
 
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.heterogeneity import SteadyPull, are_labels_alike, entropy
+from gossip.mixing.config import BUILT_IN_TRAINER, HeterogeneityConfig
+from gossip.mixing.heterogeneity import UpdateAlignment, are_labels_alike, entropy
 from gossip.mixing.mixer import Mixer
+from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.update import Update
+
+CONFIG = HeterogeneityConfig()
 
 
 @pytest.mark.parametrize("samples", [60, 2_000])
 def test_labels_drawn_from_all_data_are_alike(samples):
     draw = np.random.default_rng(1)
     held_out = draw.integers(0, 10, 1_000).astype(np.uint16)
-    assert all(are_labels_alike(draw.integers(0, 10, samples).astype(np.uint16), held_out) for _ in range(20))
+    assert all(are_labels_alike(draw.integers(0, 10, samples).astype(np.uint16), held_out, CONFIG) for _ in range(20))
 
 
 @pytest.mark.parametrize("missing", [3, 5, 7])
-def test_shards_without_some_classes_are_unlike(missing):
+def test_shards_without_some_classes_are_non_iid(missing):
     draw = np.random.default_rng(1)
     held_out = draw.integers(0, 10, 1_000).astype(np.uint16)
-    assert not are_labels_alike(draw.integers(0, 10 - missing, 2_000).astype(np.uint16), held_out)
+    assert not are_labels_alike(draw.integers(0, 10 - missing, 2_000).astype(np.uint16), held_out, CONFIG)
 
 
-def _train_apart(steps_of) -> SteadyPull:
+def _train_apart(steps_of) -> ExchangePolicy:
     """Three nodes step and exchange in turn; what the first one's exchanges tell."""
     draw, blocks = np.random.default_rng(2), 40
     start = draw.normal(size=blocks * BLOCK).astype(np.float32)
     xs = [start.copy() for _ in range(3)]
-    mixers = [Mixer(x) for x in xs]
-    mixers[0].pull = SteadyPull(blocks)
+    policy = ExchangePolicy(blocks, BUILT_IN_TRAINER, (), has_own_data=True)
+    mixers = [Mixer(xs[0], policy=policy), Mixer(xs[1]), Mixer(xs[2])]
     for _ in range(150):
         for number, x in enumerate(xs):
             x += np.float32(0.01) * steps_of(number, draw, x.size)
@@ -37,34 +42,35 @@ def _train_apart(steps_of) -> SteadyPull:
         assert offer is not None
         answer, _ = mixers[j].respond(xs[j], offer)
         mixers[i].apply(xs[i], offer.offered, answer)
-    return mixers[0].pull
+    return policy
 
 
 def test_noise_is_told_from_data_that_lead_elsewhere():
     """Each node's steps are noise in the first case; in the second each also has a direction of its own."""
     ways = np.random.default_rng(3).normal(size=(3, 40 * BLOCK)).astype(np.float32)
     noise = _train_apart(lambda number, draw, size: draw.normal(size=size).astype(np.float32))
-    assert noise.are_data_alike and not noise.is_steady
+    assert noise.seems_iid and not noise.seems_non_iid
     away = _train_apart(lambda number, draw, size: ways[number] + draw.normal(size=size).astype(np.float32))
-    assert away.is_steady and not away.are_data_alike
+    assert away.seems_non_iid and not away.seems_iid
 
 
-def test_data_count_as_unlike_until_some_exchanges_have_told():
-    assert SteadyPull(4).value == 0.0
-    assert SteadyPull(4).is_steady and not SteadyPull(4).are_data_alike
+def test_data_count_as_non_iid_until_some_exchanges_have_told():
+    assert UpdateAlignment(4, CONFIG).value == 0.0
+    assert UpdateAlignment(4, CONFIG).seems_non_iid and not UpdateAlignment(4, CONFIG).seems_iid
 
 
-def test_a_head_start_is_not_taken_for_unlike_data():
+def test_a_head_start_is_not_taken_for_non_iid_data():
     """Who began a moment earlier pulls the others one way at first. They then sent three times the bytes for good."""
-    draw, pull = np.random.default_rng(1), SteadyPull(1)
+    draw, alignment = np.random.default_rng(1), UpdateAlignment(1, CONFIG)
     block, by, failed = np.zeros(1, np.int32), np.ones(1, np.float32), np.zeros(1, np.bool_)
     way, before = draw.normal(size=BLOCK), np.zeros(BLOCK)
     for number in range(300):
         noise = draw.normal(size=BLOCK)  # an exchange undoes the noise of the last steps, and some of the one before
-        pull.on_moved(block, by, np.rint(noise - 0.5 * before + way * (number < 25)).astype(np.int8), failed)
+        levels = np.rint(noise - 0.5 * before + way * (number < 25)).astype(np.int8)
+        alignment.add(Update(b"peer", block, levels[None], by, 1.0), failed)
         before = noise
-        assert number != 24 or pull.value > 0.07
-    assert pull.are_data_alike
+        assert number != 24 or alignment.value > 0.07
+    assert alignment.seems_iid
 
 
 def test_a_guess_is_easy_where_one_class_is_nearly_all() -> None:

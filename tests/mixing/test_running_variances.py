@@ -1,4 +1,4 @@
-"""Members with unlike samples end with the variance of everybody's, not with the average of their own."""
+"""Members with non-IID samples end with the variance of everybody's, not with the average of their own."""
 
 from __future__ import annotations
 
@@ -21,9 +21,8 @@ def test_four_members_find_the_variance_of_all_samples() -> None:
     samples = random.normal(random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))
     members = np.zeros((4, BLOCK), np.float32)
     members[:, :CHANNELS], members[:, 100 : 100 + CHANNELS] = samples.mean(axis=1), samples.var(axis=1)
-    mixers = [Mixer(x) for x in members]
+    mixers = [Mixer(x, variances=RunningVariances([(slice(0, CHANNELS), slice(100, 100 + CHANNELS))])) for x in members]
     for mixer in mixers:
-        mixer.variances = RunningVariances([(slice(0, CHANNELS), slice(100, 100 + CHANNELS))])
         mixer.ranges[:] = 16.0
     for own, other in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
         offer = mixers[own].offer(members[own], 1.0, skip_in_flight=True, bits=8)
@@ -47,7 +46,7 @@ def test_where_a_model_has_them() -> None:
         assert not x[means].any() and (x[variances] == 1).all()
 
 
-def test_a_variance_that_was_rounded_to_below_zero_is_mended() -> None:
+def test_a_variance_that_was_rounded_to_below_zero_is_clipped() -> None:
     x = np.array([-1.0, -1.0, -0.01, 2.0, -1.0], np.float32)
-    RunningVariances([(slice(0, 2), slice(2, 4))]).mend(x)
+    RunningVariances([(slice(0, 2), slice(2, 4))]).clip(x)
     assert x.tolist() == [-1.0, -1.0, 0.0, 2.0, -1.0]

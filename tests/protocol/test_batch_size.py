@@ -6,10 +6,13 @@ import random
 
 import pytest
 
-from gossip.protocol.exchanging.batch_size import FIRST_S, BatchSize
+from gossip.protocol.exchanging.batch_size import BatchSize
+from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
+
+CONFIG = DEFAULTS.batch
 
 
 def batch_among(rates: list[float]) -> list[int]:
@@ -21,7 +24,7 @@ def batch_among(rates: list[float]) -> list[int]:
         status = Status(1, Phase.TRAINING, samples_per_s=rate)
         membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
     batching = BatchSize(membership, 32)
-    effects = batching.on_steps(0.0) + batching.on_steps(FIRST_S)
+    effects = batching.on_steps(0.0) + batching.on_steps(CONFIG.first_s)
     return [effect.batch for effect in effects if isinstance(effect, ev.SetBatch)]
 
 

@@ -1,18 +1,15 @@
-"""What may be under way: each node's own line sets it, a peer's line sets what goes to that peer."""
+"""What may be under way: each node's own connection sets it, a peer's connection sets what goes to that peer."""
 
 from __future__ import annotations
 
+from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.congestion import (
-    CALM_TRIPS,
-    OURS_TARGET_S,
-    QUEUE_SAMPLES,
-    THEIRS_TARGET_S,
-    WINDOW_MIN_BYTES,
     CongestionWindow,
     CongestionWindows,
 )
 from gossip.protocol.exchanging.queueing_delay import STAMPS, STAMPS_PER_S
 
+CONFIG = DEFAULTS.congestion
 A, B = b"a" * 32, b"b" * 32
 
 
@@ -31,35 +28,35 @@ def trips(
 
 def test_a_window_doubles_until_there_is_a_queue_and_then_holds_it() -> None:
     """A queue that grows with what is under way ends near what is wanted, and never at nothing."""
-    window, line_bytes_per_s = CongestionWindow(OURS_TARGET_S), 125_000
+    window, line_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
     for _ in range(300):
         queue_s = max(0.0, window.bytes / line_bytes_per_s - 0.1)
         window.on_trip(queue_s, window.bytes / 4, window.bytes)
-    assert window.has_queued and 0.5 * OURS_TARGET_S < queue_s < 2 * OURS_TARGET_S
+    assert window.has_queued and 0.5 * CONFIG.ours_target_s < queue_s < 2 * CONFIG.ours_target_s
     for _ in range(300):
         window.on_trip(5.0, window.bytes / 4, window.bytes)
-    assert window.bytes == WINDOW_MIN_BYTES
+    assert window.bytes == CONFIG.window_min_bytes
 
 
 def test_a_window_that_is_not_used_does_not_grow() -> None:
     """Else it would allow anything by the time it is needed (RFC 7661)."""
-    window = CongestionWindow(OURS_TARGET_S)
+    window = CongestionWindow(CONFIG.ours_target_s)
     for _ in range(100):
         window.on_trip(0.0, 1_000, 1_000)
-    assert window.bytes == CongestionWindow(OURS_TARGET_S).bytes
+    assert window.bytes == CongestionWindow(CONFIG.ours_target_s).bytes
 
 
-def test_a_busy_moment_is_no_slow_line_for_ever() -> None:
-    """Momentum is not averaged over slow lines: two late answers once ended that for the rest of a run."""
-    window = CongestionWindow(OURS_TARGET_S)
+def test_a_busy_moment_is_no_slow_link_for_ever() -> None:
+    """Momentum is not averaged over slow connections: two late answers once ended that for the rest of a run."""
+    window = CongestionWindow(CONFIG.ours_target_s)
     for queue_s, under_way, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
-        for _ in range(CALM_TRIPS + QUEUE_SAMPLES):
+        for _ in range(CONFIG.calm_trips + CONFIG.clear_trips):
             window.on_trip(queue_s, 1_000, under_way)
         assert window.has_queued == is_slow
 
 
 def test_our_queue_shrinks_our_window_and_a_peers_only_its_own() -> None:
-    """One queue, two ends: whose line is not full has no reason to send less. Round trips could not tell."""
+    """One queue, two ends: whose connection is not full has no reason to send less. Round trips could not tell."""
     for there_s, back_s in ((1.0, 0.0), (0.0, 1.0)):
         windows = CongestionWindows()
         trips(windows, A, 0.05, 0.05, 4)
@@ -69,13 +66,13 @@ def test_our_queue_shrinks_our_window_and_a_peers_only_its_own() -> None:
 
 
 def test_a_full_peer_does_not_narrow_what_others_get() -> None:
-    """One household on a slow line must not slow a swarm of fast ones."""
+    """One household on a slow connection must not slow a swarm of fast ones."""
     windows = CongestionWindows()
     for peer in (A, B):
         trips(windows, peer, 0.01, 0.01, 4)
-    trips(windows, B, 0.01, 3 * THEIRS_TARGET_S, at=2.0)
+    trips(windows, B, 0.01, 3 * CONFIG.theirs_target_s, at=2.0)
     trips(windows, A, 0.01, 0.01, at=2.0)
-    assert windows.with_peer(B).bytes == WINDOW_MIN_BYTES and not windows.has_queued
+    assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.has_queued
     assert windows.total_bytes > 400_000
 
 
@@ -85,7 +82,7 @@ def test_stamps_that_cannot_be_cost_their_sender_only() -> None:
     for turn in range(40):
         windows.on_trip(A, (turn * 7_919_000 % STAMPS, 5), 0.1, 10_000, (1e9, 1e9), turn * 0.5)
         windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, (1e9, 1e9), turn * 0.5)
-    assert windows.with_peer(A).bytes == WINDOW_MIN_BYTES
+    assert windows.with_peer(A).bytes == CONFIG.window_min_bytes
     assert windows.with_peer(B).bytes > 400_000 and windows.ours.bytes > 400_000
 
 

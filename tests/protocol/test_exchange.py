@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
+from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import (
     ANSWERING_MAX,
-    BACKOFF_FIRST_S,
-    DEADLINE_FIRST_S,
-    DEADLINE_MAX_S,
     LATE_MAX,
     OPEN_MAX,
     Exchanges,
@@ -14,6 +12,7 @@ from gossip.protocol.exchanging.exchange import (
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
 
+DEADLINES = DEFAULTS.deadlines
 A, B = b"a" * 32, b"b" * 32
 
 
@@ -79,7 +78,7 @@ def test_a_late_answer_still_counts() -> None:
     """The peer has moved by its half: a deadline frees slot and blocks, never the id."""
     exchanges = Exchanges()
     number = offered(exchanges)
-    assert kinds(exchanges.on_tick(DEADLINE_FIRST_S)) == [ev.GiveUp, ev.Emit]
+    assert kinds(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
     assert exchanges.counts().open == 0 and exchanges.counts().late == 1 and exchanges.failed == 1
     assert kinds(exchanges.on_answer(B, answer(number), b"half")) == [ev.Apply]
     exchanges.on_mixed(number, 1, 0, now=60.0)
@@ -102,7 +101,7 @@ def test_the_table_of_late_exchanges_is_bounded() -> None:
         effects = exchanges.begin(B, 0.1, 1.0, now=20.0 * turn)
         said += names(effects)
         exchanges.on_offer_ready(effects[-1].exchange_id, b"", 0, 0.0)  # type: ignore[union-attr]
-        exchanges.on_tick(20.0 * turn + DEADLINE_MAX_S)
+        exchanges.on_tick(20.0 * turn + DEADLINES.max_s)
     assert exchanges.counts().late <= LATE_MAX + 1
     assert said.count("exchange_evicted") >= 8
 
@@ -113,7 +112,7 @@ def test_an_offer_that_was_never_sent_leaves_nothing_behind() -> None:
     (nothing,) = exchanges.begin(B, 0.1, 1.0, 0.0)
     assert kinds(exchanges.on_offer_ready(nothing.exchange_id, None, 0, 0.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
     (slow,) = exchanges.begin(B, 0.1, 1.0, 0.0)
-    exchanges.on_tick(DEADLINE_FIRST_S)
+    exchanges.on_tick(DEADLINES.first_s)
     assert kinds(exchanges.on_offer_ready(slow.exchange_id, b"x", 0, 9.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
     assert exchanges.counts().late == exchanges.counts().open == 0
 
@@ -130,9 +129,9 @@ def test_a_refused_exchange_is_over_for_good() -> None:
 
 
 def test_who_is_busy_is_left_alone_ever_longer() -> None:
-    """Offers to one that cannot answer cost our line and its: a hub on a slow line had 96 % of them refused."""
+    """Offers to a peer that cannot answer waste both connections: a slow hub refused 96 % of them."""
     exchanges, now = Exchanges(), 0.0
-    for wait_s in (BACKOFF_FIRST_S, 2 * BACKOFF_FIRST_S, 4 * BACKOFF_FIRST_S):
+    for wait_s in (DEADLINES.backoff_first_s, 2 * DEADLINES.backoff_first_s, 4 * DEADLINES.backoff_first_s):
         exchanges.on_refusal(B, offered(exchanges), "BUSY", now)
         assert exchanges.is_backing_off(B, now + 0.9 * wait_s) and not exchanges.is_backing_off(B, now + wait_s)
         now += wait_s

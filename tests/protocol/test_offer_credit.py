@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from gossip.protocol.exchanging.offer_credit import AT_ONCE, LARGE, SHARE_MAX, OfferCredit
+from gossip.protocol.exchanging.config import DEFAULTS
+from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
+CONFIG = DEFAULTS.credit
 ME, *PEERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c", b"d", b"e", b"f"))
 SECONDS, EVERY = 400, 40  # steps between two offers of an honest peer to us
 
@@ -49,7 +51,7 @@ def test_two_that_flood_us_get_little_more_than_their_share() -> None:
     rates = dict.fromkeys(PEERS, 1 / EVERY) | dict.fromkeys(PEERS[:2], 0.5)
     found = answered(dict.fromkeys(PEERS, 20), rates)
     fair = SECONDS * 20 / EVERY
-    assert found[PEERS[0]] < 1.5 * SHARE_MAX * fair + AT_ONCE < 0.5 * SECONDS * 20 * 0.5
+    assert found[PEERS[0]] < 1.5 * CONFIG.share_max * fair + CONFIG.burst < 0.5 * SECONDS * 20 * 0.5
     assert found[PEERS[3]] > 0.8 * fair
 
 
@@ -57,7 +59,7 @@ def test_offers_of_the_whole_model_count_by_their_size() -> None:
     """Counted one by one, they moved twenty times as much of our model as an honest peer did."""
     found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 0.25}, large=PEERS[0])
     fair = SECONDS * 20 / EVERY
-    assert found[PEERS[0]] < 1.5 * SHARE_MAX * LARGE * fair / 20 + AT_ONCE
+    assert found[PEERS[0]] < 1.5 * CONFIG.share_max * CONFIG.size_max * fair / 20 + CONFIG.burst
     assert found[PEERS[3]] > 0.8 * fair
 
 

@@ -7,24 +7,20 @@ from dataclasses import replace
 
 import pytest
 
+from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.frequency import (
-    CPU_SHARE,
-    FIXED_SHARE,
-    LOOP_FACTOR,
-    MOMENTUM_COST,
-    RATIO,
-    RATIO_MAX,
     Measurements,
     decide,
 )
 from gossip.protocol.exchanging.momentum import ALWAYS
-from gossip.protocol.exchanging.pacing import COST_KNOWN_FROM, Pacing, first_period
+from gossip.protocol.exchanging.pacing import Pacing, first_period
 from gossip.protocol.interface.events import Emit, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
 from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.protocol.node import NodeSettings
 
+PACE = DEFAULTS.pace
 PEER = b"p" * 32
 # mnist-mlp on one core: a step of 0.4 ms, a side of a whole exchange 0.72 ms, 73 kB for offer and answer.
 MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_trip_s=2e-3, whole_bytes=73_000)
@@ -34,26 +30,24 @@ def test_quick_links_and_slow_steps_have_the_densest_pace() -> None:
     """Little and often: a tenth of the model every 2 steps; with momentum a third less of it, for as many bytes."""
     slow = replace(MLP, step_s=0.05, step_cpu_s=0.05)
     pace = decide(slow)
-    assert (pace.every_steps, pace.blocks, pace.slots) == (2, 2 / RATIO, 2) and not pace.with_momentum
+    assert (pace.every_steps, pace.blocks, pace.slots) == (2, 2 / PACE.ratio, 2) and not pace.with_momentum
     pace = decide(replace(slow, momentum_steps_max=4))
-    assert (pace.every_steps, pace.blocks) == (2, 2 / RATIO / MOMENTUM_COST) and pace.with_momentum
+    assert (pace.every_steps, pace.blocks) == (2, 2 / PACE.ratio / PACE.momentum_cost) and pace.with_momentum
 
 
 def test_exchanges_take_a_twentieth_of_a_core_where_steps_are_quick() -> None:
     """Half of the model at once, so rarely; but never so rarely that nodes with different digits lose each other."""
     pace = decide(replace(MLP, step_cpu_s=6e-4))
     assert pace.blocks == 0.5 and "CPU" in pace.why
-    a_side = LOOP_FACTOR * MLP.exchange_cpu_s * (FIXED_SHARE + pace.blocks) / (1 + FIXED_SHARE)
-    assert 2 * a_side / (pace.every_steps * 6e-4) == pytest.approx(CPU_SHARE, rel=0.02)
-    assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == RATIO_MAX / 2
+    assert pace.every_steps == pytest.approx(58, abs=1), "1.7 ms for both sides with their sockets, in 35 ms of steps"
+    assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == PACE.ratio_max / 2
 
 
 def test_cpu_asks_for_fewer_blocks_where_that_is_sooner() -> None:
-    """Between both: begun as often as CPU_SHARE allows for as many blocks as that takes."""
+    """Between both: begun as often as the share of a core allows for as many blocks as that takes."""
     pace = decide(replace(MLP, step_s=4e-3, step_cpu_s=4e-3))
-    assert 2 < pace.every_steps < RATIO / 2 and pace.blocks == pace.every_steps / RATIO
-    a_side = LOOP_FACTOR * MLP.exchange_cpu_s * (FIXED_SHARE + pace.blocks) / (1 + FIXED_SHARE)
-    assert 2 * a_side / (pace.every_steps * 4e-3) <= CPU_SHARE
+    assert 2 < pace.every_steps < PACE.ratio / 2 and pace.blocks == pace.every_steps / PACE.ratio
+    assert pace.every_steps == 7, "1.4 ms for both sides of a third of the model, in 28 ms of steps"
 
 
 def test_a_long_way_sets_the_period() -> None:
@@ -68,11 +62,11 @@ def test_a_large_model_goes_in_bodies_of_its_limit() -> None:
     assert 0.015 < pace.blocks < 0.025 and pace.every_steps == 2
 
 
-def test_a_slow_line_spends_what_momentum_cost_on_blocks() -> None:
+def test_a_slow_link_spends_what_momentum_cost_on_blocks() -> None:
     """Bytes are scarce there: momentum stays at home, and the blocks it took the place of go."""
-    slow = replace(MLP, step_s=0.05, step_cpu_s=0.05, momentum_steps_max=4, is_line_slow=True)
+    slow = replace(MLP, step_s=0.05, step_cpu_s=0.05, momentum_steps_max=4, is_link_slow=True)
     pace = decide(slow)
-    assert pace.by_bytes and not pace.with_momentum and pace.blocks == 2 / RATIO
+    assert pace.by_bytes and not pace.with_momentum and pace.blocks == 2 / PACE.ratio
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.001, 0.1, 3.0, 100.0])
@@ -96,7 +90,7 @@ def test_a_pace_is_always_within_its_limits(
     pace = decide(figures)
     assert 1 <= pace.every_steps <= 512 and 0 < pace.blocks <= 1 and 1 <= pace.slots <= 4 and pace.why
     if not pace.by_bytes:
-        assert pace.every_steps / pace.blocks <= RATIO_MAX
+        assert pace.every_steps / pace.blocks <= PACE.ratio_max
     if cap < math.inf:
         assert pace.blocks * figures.whole_bytes <= max(0.2, pace.every_steps * step_s) * cap * 1.001
 
@@ -106,10 +100,10 @@ def test_what_is_pinned_stays_pinned() -> None:
     pace = decide(replace(MLP, round_trip_s=1.0, density=2.0), every_steps=8, blocks=0.5)
     assert (pace.every_steps, pace.blocks) == (8, 0.5)
     assert decide(MLP, every_steps=40).blocks == 0.5
-    slow = replace(MLP, window_bytes=8192, is_line_slow=True)
+    slow = replace(MLP, window_bytes=8192, is_link_slow=True)
     assert decide(slow, every_steps=32).every_steps == 32 and decide(slow, every_steps=1).every_steps == 1
     assert decide(replace(MLP, cap_bytes_per_s=125_000), blocks=0.05).blocks == 0.05
-    assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 * RATIO)
+    assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 * PACE.ratio)
     capped = replace(MLP, cap_bytes_per_s=125_000, momentum_steps_max=ALWAYS)
     assert decide(capped).with_momentum, "on means on, also where bytes are scarce"
     assert "0.5 of the model, as the experiment says, would take 0.3 s" in decide(capped, blocks=0.5).why
@@ -189,8 +183,8 @@ def test_an_alarm_doubles_the_blocks_and_goes_when_it_is_calm() -> None:
     assert paced.decision.blocks == usual
 
 
-def test_like_data_need_little_once_models_come_together_again() -> None:
-    """Half as far apart as at the rate's peak, a sixteenth of the exchanges is enough; unlike data need all."""
+def test_iid_data_need_little_once_models_come_together_again() -> None:
+    """Half as far apart as at the rate's peak, a sixteenth of the exchanges is enough; non-IID data need all."""
     paces = []
     for are_alike in (False, True):
         paced = pacing(Exchanges())
@@ -203,11 +197,11 @@ def test_like_data_need_little_once_models_come_together_again() -> None:
 
 
 def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
-    """Of a node with like data, whose steps are long enough that nothing else limits its exchanges."""
+    """Of a node with IID data, whose steps are long enough that nothing else limits its exchanges."""
     paced = pacing(Exchanges(), size)
     run(paced, 0.03, 5, **{"distance": 0.2, "are_data_alike": True, "guess_loss": 100.0, **done})
     pace = paced.decision
-    return pace.every_steps / pace.blocks / (MOMENTUM_COST if pace.with_momentum else 1)
+    return pace.every_steps / pace.blocks / (PACE.momentum_cost if pace.with_momentum else 1)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +215,7 @@ def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
         (RunSize(4), 0, 27),  # a user's own loop
     ],
 )
-def test_with_like_data_a_model_reaches_everybody_once_an_epoch(size: RunSize, epoch_steps: int, steps: int) -> None:
+def test_with_iid_data_a_model_reaches_everybody_once_an_epoch(size: RunSize, epoch_steps: int, steps: int) -> None:
     assert steps_for_the_whole_model(size, epoch_samples=32 * epoch_steps) == pytest.approx(steps, rel=0.1)
 
 
@@ -238,8 +232,8 @@ def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
     paced = pacing(exchanges)
     run(paced, 0.001, 0.02)
     assert paced.decision.every_steps == 2
-    exchanges.answered = COST_KNOWN_FROM
-    run(paced, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * COST_KNOWN_FROM)
+    exchanges.answered = PACE.cost_known_from
+    run(paced, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * PACE.cost_known_from)
     assert paced.decision.every_steps == 80
 
 
@@ -249,7 +243,7 @@ def test_long_epochs_are_no_reason_to_exchange_less_while_models_drift_apart() -
 
 
 @pytest.mark.parametrize("limit", [{"window_bytes": 40_000.0}, {"cap_bytes_per_s": 50_000.0}])
-def test_exchanges_that_are_cut_down_send_no_more_than_like_data_need(limit: dict[str, float]) -> None:
+def test_exchanges_that_are_cut_down_send_no_more_than_iid_data_need(limit: dict[str, float]) -> None:
     """A narrow window once made exchanges smaller and far more frequent: a short run sent half of its bytes so."""
     figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, density=0.05)
     wanted, cut = decide(figures), decide(replace(figures, **limit))
@@ -257,7 +251,7 @@ def test_exchanges_that_are_cut_down_send_no_more_than_like_data_need(limit: dic
     assert cut.blocks / cut.every_steps <= 1.05 * wanted.blocks / wanted.every_steps
 
 
-def test_long_steps_under_a_cap_begin_no_more_exchanges_than_like_data_need() -> None:
+def test_long_steps_under_a_cap_begin_no_more_exchanges_than_iid_data_need() -> None:
     paced = pacing(Exchanges(), RunSize(4), upload_bytes_per_s=12_500.0)
     run(paced, 0.25, 10, distance=0.2, are_data_alike=True, guess_loss=100.0, epoch_samples=10**6)
     pace = paced.decision
@@ -307,7 +301,7 @@ def test_a_debt_puts_an_exchange_off_until_it_is_paid() -> None:
 
 
 def test_long_steps_leave_time_for_many_small_exchanges() -> None:
-    """A large model steps once a second. Where a hundredth of it fits into the line, that must not idle until then."""
+    """A large model steps once a second. A connection that holds a hundredth of it must not idle until then."""
     paced = pacing(Exchanges())
     paced.figures = replace(paced.figures, step_s=1.0, step_cpu_s=1.0)
     paced.decision = replace(paced.decision, every_steps=2, blocks=0.01, by_bytes=True)
@@ -316,7 +310,7 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     while paced.is_wanted:
         paced.on_tried([PickBlocks(begun, PEER, 0.01, False)], 2)
         begun += 1
-    assert begun * 0.01 == pytest.approx(2 / RATIO, abs=0.01), "as much as one exchange of the usual size"
+    assert begun * 0.01 == pytest.approx(2 / PACE.ratio, abs=0.01), "as much as one exchange of the usual size"
     paced.figures = replace(paced.figures, step_s=0.01)
     paced.is_wanted = True
     paced.on_tried([PickBlocks(begun, PEER, 0.01, False)], 2)

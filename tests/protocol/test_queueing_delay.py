@@ -84,7 +84,7 @@ def test_a_clock_that_was_set_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("lie_s", [-0.4, 3.0])
-def test_one_liar_among_many_does_not_move_what_we_believe_of_our_own_line(lie_s: float) -> None:
+def test_one_liar_among_many_does_not_move_what_we_believe_of_our_own_link(lie_s: float) -> None:
     """It says of our offers that they came at once, or far too late: each peer has one voice."""
     queues = QueueingDelay()
     for turn in range(4):

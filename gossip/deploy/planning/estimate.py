@@ -24,8 +24,9 @@ from gossip.errors import SpecError
 from gossip.models.model import Model
 from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S, message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
+from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import OPEN_MAX
-from gossip.protocol.exchanging.frequency import FIXED_SHARE, MOMENTUM_COST, Decision, Measurements, decide
+from gossip.protocol.exchanging.frequency import Decision, Measurements, decide
 from gossip.protocol.exchanging.momentum import momentum_steps_max
 from gossip.protocol.interface.messages import UPDATES_MAX
 from gossip.protocol.members.membership import PROBE_INTERVAL_S
@@ -209,8 +210,8 @@ def _exchange(
 
 def pace_of(experiment: Experiment, found: Measured, round_trip_s: float, cap: float) -> Decision:
     """How often a node exchanges. cap: bytes per second that it may send."""
-    whole = (1 + FIXED_SHARE) / (found.blocks + FIXED_SHARE)
-    momentum_cost = MOMENTUM_COST if found.with_momentum else 1.0
+    whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
+    momentum_cost = DEFAULTS.pace.momentum_cost if found.with_momentum else 1.0
     figures = Measurements(
         step_s=found.step_s,
         step_cpu_s=found.step_s,

@@ -10,44 +10,42 @@ from __future__ import annotations
 import math
 import statistics
 
+from gossip.protocol.exchanging.config import DEFAULTS, BatchConfig
 from gossip.protocol.interface.events import Effect, Emit, SetBatch
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
 
 BATCH_MIN, BATCH_MAX = 8, 256
 LANES = 16  # the kernels take samples in groups of this size; a batch in between costs as much as the next multiple
-CHANGE = 1.5  # the batch changes only by at least this factor, because the rates of busy machines fluctuate
-FIRST_S = 2.0  # before the first decision, and between attempts: every member has reported its rate once or twice
-REASSESS_S = 10.0  # between two decisions
 
 
 class BatchSize:
     """One node's batch size, from its own samples per second and the rates that other members report."""
 
-    def __init__(self, membership: Membership, batch: int) -> None:
+    def __init__(self, membership: Membership, batch: int, config: BatchConfig = DEFAULTS.batch) -> None:
         """batch: the batch size of a node of median speed; every node starts with it."""
         self.batch = batch
-        self._typical = batch
+        self._typical, self._config = batch, config
         self._membership = membership
         self._reassess_at = math.inf
 
     def on_steps(self, now: float) -> list[Effect]:
-        """Decides anew every REASSESS_S."""
+        """Decides anew every `reassess_s`."""
         if self._reassess_at == math.inf:
-            self._reassess_at = now + FIRST_S
+            self._reassess_at = now + self._config.first_s
         if now < self._reassess_at:
             return []
-        self._reassess_at = now + REASSESS_S
+        self._reassess_at = now + self._config.reassess_s
         own = self._membership.status.samples_per_s
         training = [member for member in self._membership.alive() if member.status.phase == Phase.TRAINING]
         told = [member.status.samples_per_s for member in training if member.status.samples_per_s > 0]
         rates = [own, *told]
         if own <= 0 or 2 * len(told) <= len(training):  # wait until more than half have reported a rate
-            self._reassess_at = now + FIRST_S
+            self._reassess_at = now + self._config.first_s
             return []
         median = statistics.median(rates)
         wanted = self._typical * own / median
-        if max(wanted, self.batch) <= CHANGE * min(wanted, self.batch):
+        if max(wanted, self.batch) <= self._config.change_min * min(wanted, self.batch):
             return []
         batch = _rounded(wanted)
         if batch == self.batch:

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from gossip.protocol.exchanging.config import DEFAULTS, DeadlineConfig
 from gossip.protocol.exchanging.queueing_delay import lag, stamp
 from gossip.protocol.interface.events import Apply, Effect, Emit, Forget, GiveUp, PickBlocks, Respond, Send, SendPayload
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
@@ -27,18 +28,6 @@ LATE_MAX = 64  # late exchanges that are remembered
 SERVED_MAX = 512  # answered ids that are remembered, so that a duplicated offer does not move our model twice
 ANSWERING_MAX = 8  # offers that are answered at once; further ones are refused as BUSY
 ROUND_TRIPS_MAX = 64  # peers whose round trips are remembered
-# Wait before the next offer to a peer that refused one: doubles each time, up to the maximum. Without it offers fill a
-# slow line: a simulated node refused 96 % of those it received, and a newcomer never got the model from it.
-BACKOFF_FIRST_S, BACKOFF_MAX_S = 0.25, 8.0
-# An exchange older than SLOW_FACTOR round trips of a typical peer, and than SLOW_MIN_S, takes no slot. Otherwise a slow
-# peer could block the only one.
-SLOW_MIN_S = 0.02
-SLOW_FACTOR = 2
-# How long to wait for an answer: before any round trip is known, at least, and at most. A lost message blocks its slot
-# for this time: with a minimum of 0.5 s, a swarm that lost 20 % of its messages exchanged a third as often.
-DEADLINE_FIRST_S = 3.0
-DEADLINE_MIN_S = 0.2
-DEADLINE_MAX_S = 15.0
 
 
 @dataclass(slots=True)
@@ -64,6 +53,7 @@ class _Begun:
 class _RoundTrip:
     """Smoothed round trip and its deviation, estimated as in TCP (RFC 6298); 0 before the first measurement."""
 
+    config: DeadlineConfig
     round_trip_s: float = 0.0
     deviation_s: float = 0.0
 
@@ -79,8 +69,8 @@ class _RoundTrip:
     def patience_s(self) -> float:
         """Returns how long to wait for an answer."""
         if self.round_trip_s == 0.0:
-            return DEADLINE_FIRST_S
-        return min(DEADLINE_MAX_S, max(DEADLINE_MIN_S, 2 * self.round_trip_s + 4 * self.deviation_s))
+            return self.config.first_s
+        return min(self.config.max_s, max(self.config.min_s, 2 * self.round_trip_s + 4 * self.deviation_s))
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +85,14 @@ class Counts:
 class Exchanges:
     """The exchanges that this node has begun, and the offers that it answers."""
 
-    def __init__(self, incarnation: int = 0, first_id: int = 1, bits: int = 4, key: bytes = b"") -> None:
+    def __init__(
+        self,
+        incarnation: int = 0,
+        first_id: int = 1,
+        bits: int = 4,
+        key: bytes = b"",
+        config: DeadlineConfig = DEFAULTS.deadlines,
+    ) -> None:
         """first_id: random, so that a restarted node does not use the ids of its earlier exchanges again.
 
         bits: per parameter, in our offers; peers choose for their own. key: this node's.
@@ -108,11 +105,12 @@ class Exchanges:
         self._next_id = first_id
         self._bits = bits
         self._key = key
+        self._config = config
         self._begun: dict[int, _Begun] = {}  # by exchange id, in the order they began
         self._served: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
         self._trips: OrderedDict[bytes, _RoundTrip] = OrderedDict()  # by peer: a slow one answers between slow steps
-        self._any_trip = _RoundTrip()  # over all peers, for one that has not been measured
+        self._any_trip = _RoundTrip(self._config)  # over all peers, for one that has not been measured
         # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
         # dozen times for each exchange.
         self.round_trip_s = 0.0
@@ -209,7 +207,8 @@ class Exchanges:
 
     def slots_in_use(self, now: float) -> int:
         """Returns the slots in use. An exchange with a slow peer does not count, so it cannot block the others."""
-        slow_s = max(SLOW_MIN_S, SLOW_FACTOR * self.round_trip_s) if self._trips else math.inf
+        config = self._config
+        slow_s = max(config.slow_min_s, config.slow_round_trips * self.round_trip_s) if self._trips else math.inf
         return sum(not o.given_up and now - o.began_at <= slow_s for o in self._begun.values())
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:
@@ -266,7 +265,10 @@ class Exchanges:
         begun = self._begun.get(exchange_id)
         if begun is None or begun.peer != peer or not begun.is_awaited:
             return [self._dropped("refusal", peer, exchange_id)]
-        backoff_s = min(BACKOFF_MAX_S, 2 * self._backoffs[peer][1]) if peer in self._backoffs else BACKOFF_FIRST_S
+        config = self._config
+        backoff_s = (
+            min(config.backoff_max_s, 2 * self._backoffs[peer][1]) if peer in self._backoffs else config.backoff_first_s
+        )
         self._backoffs[peer] = now + backoff_s, backoff_s
         return self._fail(exchange_id, code)
 
@@ -290,7 +292,7 @@ class Exchanges:
         for exchange_id, begun in list(self._begun.items()):
             if begun.deadline <= now and not begun.given_up and not begun.mixing:
                 # The wait is not measured as a round trip (Karn's rule): a lost message says nothing about the network.
-                # Measured, it would double the deadline each time, until every slot waits DEADLINE_MAX_S.
+                # Measured, it would double the deadline each time, until every slot waits `max_s`.
                 effects += self._give_up(exchange_id, "no answer in time")
         return effects
 
@@ -404,7 +406,7 @@ class Exchanges:
 
     def _measure(self, peer: bytes, seconds: float) -> None:
         self._any_trip.measure(seconds)
-        trip = self._trips.setdefault(peer, _RoundTrip())
+        trip = self._trips.setdefault(peer, _RoundTrip(self._config))
         trip.measure(seconds)
         self._trips.move_to_end(peer)
         while len(self._trips) > ROUND_TRIPS_MAX:

@@ -13,27 +13,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
 
-EVERY_MIN, EVERY_MAX = 2, 512  # steps between two exchanges
-# Steps between two exchanges, divided by the share of the model in one: the value to aim at, and the value above which
-# accuracy falls for nodes that hold different classes.
-RATIO, RATIO_MAX = 20.5, 160.0
-# Share of a core that exchanges may take, begun and answered ones together. A step of the MNIST MLP takes less CPU time
-# than an exchange. So with unlike data a node offers half of that model every 80 steps, which is as rare as RATIO_MAX
-# allows, or every 40 during an alarm (density.py). With a quarter of a core, four nodes with three digits each end .4
-# point higher, but on two cores they take half as much time again, and they send six times the bytes (gossip train
-# deploy/experiments/mnist-mlp.toml; analysis/bench/exchange_cost.py prints the share).
-CPU_SHARE = 0.05
-CPU_SHARE_UNLIKE = 0.15  # the same where members bring data of their own: then models drift apart between exchanges
-CPU_SHARE_MAX = 0.2  # the same where bytes set the pace: exchanges are small there, and the line should be fully used
-LOOP_FACTOR = 2.0  # CPU time of an exchange over what the workers measure: network loop and sockets take as much again
-FIXED_SHARE = 0.25  # fixed CPU time of an exchange, as a share of the model: measured 0.15 ms + 0.57 ms x blocks
-BLOCKS_MIN, BLOCKS_MAX = 0.05, 0.5  # share of the model in one exchange
-MOMENTUM_COST = 1.5  # bytes of an exchange with momentum over one without; it offers fewer blocks by the same factor
 BODY_BYTES, OFFER_SHARE = 1_000_000, 0.7  # the largest offer; and the share of offers in all bytes of exchanges
-CAP_S = 0.2  # under an upload cap, one exchange uses up at most this much time of it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,9 +31,9 @@ class Measurements:
     whole_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
     window_bytes: float = math.inf  # congestion window
-    is_line_slow: bool = False  # the congestion window has met a queue
-    density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are alike (density.py)
-    cpu_share: float = CPU_SHARE  # of a core, for exchanges
+    is_link_slow: bool = False  # the congestion window has met a queue
+    density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are IID (density.py)
+    cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
 
@@ -65,14 +49,19 @@ class Decision:
     why: str = ""
 
 
-def decide(figures: Measurements, every_steps: int | None = None, blocks: float | None = None) -> Decision:
+def decide(
+    figures: Measurements,
+    every_steps: int | None = None,
+    blocks: float | None = None,
+    config: PaceConfig = DEFAULTS.pace,
+) -> Decision:
     """Returns how often and how much to exchange.
 
     every_steps, blocks: the values that the experiment fixes; None for those that are chosen here.
 
-    The steps between two exchanges, H, are as few as possible. An exchange offers H / RATIO of the model, but at most
+    The steps between two exchanges, H, are as few as possible. An exchange offers H / `ratio` of the model, but at most
     half of it, so that other blocks can be offered while these are in flight. Two things make H larger, but never
-    beyond RATIO_MAX:
+    beyond `ratio_max`:
     - Delay: H is at least half of the one-way delay in steps. Fresher answers are impossible.
     - CPU time: exchanges take at most `cpu_share` of a core.
 
@@ -82,44 +71,55 @@ def decide(figures: Measurements, every_steps: int | None = None, blocks: float 
     step_s = max(figures.step_s, 1e-9)
     delay_steps = figures.round_trip_s / 2 / step_s
     by_delay = delay_steps / 2
-    by_cpu = every_by_cpu(figures, blocks, figures.cpu_share)
+    by_cpu = every_by_cpu(figures, blocks, figures.cpu_share, config)
     if every_steps is None:
-        densest = (blocks or _blocks_at_once(figures)) / figures.density
-        usual = RATIO * densest if blocks is not None else max(EVERY_MIN, RATIO * BLOCKS_MIN / figures.density)
-        affordable, fresh = (min(limit, RATIO_MAX * densest) for limit in (by_cpu, by_delay))
-        every = max(EVERY_MIN, min(EVERY_MAX, math.ceil(max(usual, affordable, fresh))))
+        densest = (blocks or _blocks_at_once(figures, config)) / figures.density
+        usual = (
+            config.ratio * densest
+            if blocks is not None
+            else max(config.every_min, config.ratio * config.blocks_min / figures.density)
+        )
+        affordable, fresh = (min(limit, config.ratio_max * densest) for limit in (by_cpu, by_delay))
+        every = max(config.every_min, min(config.every_max, math.ceil(max(usual, affordable, fresh))))
         why = _why(figures, every, *(limit if limit > usual else 0.0 for limit in (fresh, affordable)))
     else:
         every, why = every_steps, f"every {every_steps} steps as the experiment says"
     share = blocks
     if share is None:
-        share = min(_blocks_at_once(figures), max(BLOCKS_MIN, figures.density * every / RATIO))
+        share = min(_blocks_at_once(figures, config), max(config.blocks_min, figures.density * every / config.ratio))
     if figures.density != 1:
         why += f"; {figures.density:g} times as dense as usual"
     slots = min(OPEN_MAX, 1 + math.ceil(2 * delay_steps / every))  # 1 more: some messages take longer than others
-    paced = _within_cap(Decision(every_steps=every, blocks=share, slots=slots, why=why), figures, every_steps, blocks)
-    return _with_momentum(_within_window(paced, figures, every_steps, blocks), figures, blocks)
+    pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
+    pace = _within_cap(pace, figures, every_steps, blocks, config)
+    pace = _within_window(pace, figures, every_steps, blocks, config)
+    return _with_momentum(pace, figures, blocks, config)
 
 
-def _blocks_at_once(figures: Measurements) -> float:
+def _blocks_at_once(figures: Measurements, config: PaceConfig) -> float:
     """Returns the largest share of the model that one exchange offers: half, or what fits into a message."""
     whole = OFFER_SHARE * figures.whole_bytes
-    return min(BLOCKS_MAX, BODY_BYTES / whole) if whole > 0 else BLOCKS_MAX
+    return min(config.blocks_max, BODY_BYTES / whole) if whole > 0 else config.blocks_max
 
 
-def every_by_cpu(figures: Measurements, blocks: float | None, cpu_share: float) -> float:
+def every_by_cpu(
+    figures: Measurements, blocks: float | None, cpu_share: float, config: PaceConfig = DEFAULTS.pace
+) -> float:
     """Returns the fewest steps between exchanges at which they take at most `cpu_share` of a core.
 
     blocks: the fixed share of the model; None where an exchange may be smaller the more often it happens.
     """
-    step, cost = cpu_share * figures.step_cpu_s, 2 * LOOP_FACTOR * figures.exchange_cpu_s / (1 + FIXED_SHARE)
+    step, cost = (
+        cpu_share * figures.step_cpu_s,
+        2 * config.loop_factor * figures.exchange_cpu_s / (1 + config.fixed_share),
+    )
     if step <= 0:
-        return EVERY_MIN
-    most = _blocks_at_once(figures) if blocks is None else blocks
-    every = cost * (FIXED_SHARE + most) / step
-    cost_per_step = cost * figures.density / RATIO
+        return config.every_min
+    most = _blocks_at_once(figures, config) if blocks is None else blocks
+    every = cost * (config.fixed_share + most) / step
+    cost_per_step = cost * figures.density / config.ratio
     if blocks is None and step > cost_per_step:  # smaller exchanges can be more frequent
-        return min(every, cost * FIXED_SHARE / (step - cost_per_step))
+        return min(every, cost * config.fixed_share / (step - cost_per_step))
     return every
 
 
@@ -133,55 +133,62 @@ def _why(figures: Measurements, every: int, fresh: float, affordable: float) -> 
     return f"every {every} steps, as accuracy asks: a round trip of {_ms(figures.round_trip_s)} is no limit"
 
 
-def _within_cap(pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None) -> Decision:
+def _within_cap(
+    pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
+) -> Decision:
     """Where `pace` would exceed the upload cap: small exchanges, begun whenever the token bucket allows one."""
     cap, size = figures.cap_bytes_per_s, pace.blocks * figures.whole_bytes
     every_s = pace.every_steps * figures.step_s
-    if size <= 0 or size <= min(CAP_S, every_s) * cap:
+    if size <= 0 or size <= min(config.capped_exchange_s, every_s) * cap:
         return pace
-    blocks = min(pace.blocks, CAP_S * cap / figures.whole_bytes)
+    blocks = min(pace.blocks, config.capped_exchange_s * cap / figures.whole_bytes)
     if pinned is None and pinned_blocks is None and size > every_s * cap:
-        blocks = min(1.0, CAP_S * cap / figures.whole_bytes)
+        blocks = min(1.0, config.capped_exchange_s * cap / figures.whole_bytes)
     every_s = blocks * figures.whole_bytes / cap
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.
-    half = min(int(every_s / figures.step_s / 2), math.ceil(min(every_by_cpu(figures, blocks, CPU_SHARE_MAX), RATIO)))
-    every = pinned or max(_fewest_steps(pace, blocks, figures), half)
+    half = min(
+        int(every_s / figures.step_s / 2),
+        math.ceil(min(every_by_cpu(figures, blocks, config.cpu_share_by_bytes, config), config.ratio)),
+    )
+    every = pinned or max(_fewest_steps(pace, blocks, figures, config), half)
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
     if pinned_blocks is not None and blocks < pinned_blocks:
         why += f"; {pinned_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
     return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
 
 
-def _within_window(pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None) -> Decision:
+def _within_window(
+    pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
+) -> Decision:
     """Where open exchanges would exceed the congestion window: more and smaller ones, each begun when one completes."""
     size = pace.blocks * figures.whole_bytes
-    slots = OPEN_MAX if figures.is_line_slow else pace.slots
+    slots = OPEN_MAX if figures.is_link_slow else pace.slots
     if slots * size <= figures.window_bytes:
-        return replace(pace, slots=slots, by_bytes=pace.by_bytes or figures.is_line_slow)
+        return replace(pace, slots=slots, by_bytes=pace.by_bytes or figures.is_link_slow)
     if pinned_blocks is not None:
         slots = max(1, int(figures.window_bytes / size))
         return replace(pace, slots=slots, by_bytes=True)
     blocks = min(pace.blocks, figures.window_bytes / OPEN_MAX / figures.whole_bytes)
-    often = math.ceil(min(every_by_cpu(figures, blocks, CPU_SHARE_MAX), RATIO))
-    every = pinned or max(_fewest_steps(pace, blocks, figures), min(pace.every_steps, often))
+    often = math.ceil(min(every_by_cpu(figures, blocks, config.cpu_share_by_bytes, config), config.ratio))
+    every = pinned or max(_fewest_steps(pace, blocks, figures, config), min(pace.every_steps, often))
     why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a line that is full"
     return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
 
 
-def _fewest_steps(wanted: Decision, blocks: float, figures: Measurements) -> int:
-    """Between exchanges that are cut down to `blocks`. They may fill the line, unless data are alike and need less."""
-    return max(EVERY_MIN, int(wanted.every_steps * blocks / wanted.blocks) if figures.density < 1 else 0)
+def _fewest_steps(wanted: Decision, blocks: float, figures: Measurements, config: PaceConfig) -> int:
+    """Between exchanges that are cut down to `blocks`. They may fill the connection, unless IID data need less."""
+    return max(config.every_min, int(wanted.every_steps * blocks / wanted.blocks) if figures.density < 1 else 0)
 
 
-def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None) -> Decision:
+def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None, config: PaceConfig) -> Decision:
     """Adds momentum where it pays, and removes blocks to send as many bytes as before.
 
     Where bytes set the pace, momentum is added only if the experiment asks for it.
     """
     if pace.every_steps > figures.momentum_steps_max or (pace.by_bytes and figures.momentum_steps_max < ALWAYS):
         return pace
-    blocks = pinned if pace.blocks == pinned else pace.blocks / MOMENTUM_COST
+    blocks = pinned if pace.blocks == pinned else pace.blocks / config.momentum_cost
     return replace(pace, blocks=blocks, with_momentum=True)
 
 

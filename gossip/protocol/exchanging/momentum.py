@@ -3,33 +3,34 @@
 Averaging momentum adds 55 % to the bytes of an exchange. It pays where nodes exchange often, because momentum covers
 only about the last 1 / (1 - coefficient) steps: ten at a coefficient of 0.9.
 
-After 400 steps four nodes with three MNIST classes each end .4 to 1.3 points of accuracy better with an exchange every
-1 to 4 steps, and .4 to 1 point better with one every 8 (analysis/exchange_convergence.py). At equal bytes, with a third
-fewer parameters per exchange, eight nodes with non-IID shards still end .3 point better; with IID shards they end the
-same. On a slow line the bytes go to parameters instead.
+After 400 steps four nodes with three MNIST classes each end 0.4 to 1.3 points of accuracy better with an exchange every
+1 to 4 steps, and 0.4 to 1 point better with one every 8 (analysis/exchange_convergence.py). At equal bytes, with a
+third fewer parameters per exchange, eight nodes with non-IID shards still end 0.3 point better; with IID shards they
+end the same. On a slow connection the bytes go to parameters instead.
 """
 
 from __future__ import annotations
 
 import sys
 
+from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
+
 ALWAYS = sys.maxsize  # longer than any period
-AUTO_STEPS_MAX = 4  # the longest period, in local steps, at which "auto" averages momentum
-# The same for Adam's second moments, which cover about the last 1,000 steps.
-SECOND_MOMENTS_STEPS_MAX = 512
 
 
-def momentum_steps_max(setting: str, momentum: float, has_second_moments: bool = False) -> int:
+def momentum_steps_max(
+    setting: str, momentum: float, has_second_moments: bool = False, config: PaceConfig = DEFAULTS.pace
+) -> int:
     """Returns the longest period between exchanges, in local steps, at which they average momentum; 0 for never.
 
     setting: `exchange.momentum` of the experiment: "auto", "on" or "off". momentum: the optimizer's coefficient, 0 for
     an optimizer without momentum. has_second_moments: the optimizer is Adam, and these are averaged instead.
     """
     if has_second_moments and setting == "auto":
-        return SECOND_MOMENTS_STEPS_MAX
+        return config.second_moments_steps_max
     if momentum <= 0.0 or setting == "off":
         return 0
-    return ALWAYS if setting == "on" else AUTO_STEPS_MAX
+    return ALWAYS if setting == "on" else config.momentum_steps_max
 
 
 def momentum_refusal(setting: str, momentum: float, optimizer: str = "sgd") -> str:

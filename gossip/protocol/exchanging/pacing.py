@@ -11,16 +11,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
+from gossip.protocol.exchanging.config import ExchangeConfig
 from gossip.protocol.exchanging.congestion import CongestionWindows
 from gossip.protocol.exchanging.density import Density, RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.frequency import (
-    CPU_SHARE,
-    CPU_SHARE_MAX,
-    CPU_SHARE_UNLIKE,
-    FIXED_SHARE,
-    MOMENTUM_COST,
-    RATIO,
     Decision,
     Measurements,
     decide,
@@ -44,16 +39,10 @@ from gossip.protocol.interface.events import (
 from gossip.protocol.interface.messages import PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown
 
-CHANGE = 1.3  # the pace is kept until the rule asks for a change by this factor
-REASSESS_S = 1.0  # between two applications of the rule
-COST_KNOWN_FROM = 6  # exchanges; then the rule is applied at once
 REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's clock counts by its reports
-QUEUED_S = 0.1  # delay in our own line from which on chunks of the data set wait (RFC 6817)
 LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
-SLOW_PERIODS = 4  # a peer that answers within so many periods is chosen as often as any other
-WEIGHT_MIN = 1e-6  # the weight of a peer whose line is full of our exchanges
+WEIGHT_MIN = 1e-6  # the weight of a peer whose connection is full of our exchanges
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
-SMOOTH = 0.1  # the weight of a new measurement in a moving average
 PACED = (Traffic, LinkDown, PayloadReceived, Mixed)  # the inputs that `Pacing.on_input` measures
 
 
@@ -82,6 +71,8 @@ class PaceSettings(Protocol):
     def bits(self) -> int: ...  # per parameter in an offer
     @property
     def upload_bytes_per_s(self) -> float: ...
+    @property
+    def thresholds(self) -> ExchangeConfig: ...
 
 
 def first_period(every_steps: int) -> int:
@@ -101,9 +92,10 @@ class Pacing:
     """The pace of one node, and whether an exchange is due."""
 
     def __init__(self, exchanges: Exchanges, settings: PaceSettings, run_size: Callable[[], RunSize] = RunSize) -> None:
-        self.bucket = TokenBucket(settings.upload_bytes_per_s)
-        self.windows = CongestionWindows()
-        self._cpu_share = CPU_SHARE_UNLIKE if settings.holds_out_own else CPU_SHARE
+        self._config = settings.thresholds.pace
+        self.bucket = TokenBucket(settings.upload_bytes_per_s, settings.thresholds.congestion)
+        self.windows = CongestionWindows(settings.thresholds.congestion)
+        self._cpu_share = self._config.cpu_share_non_iid if settings.holds_out_own else self._config.cpu_share
         self.figures = Measurements(
             cap_bytes_per_s=settings.upload_bytes_per_s,
             cpu_share=self._cpu_share,
@@ -111,7 +103,7 @@ class Pacing:
         self._pinned_every = None if settings.is_every_free else settings.every_steps
         self._pinned_blocks = None if settings.are_blocks_free else settings.blocks
         self._momentum_steps_max = momentum_steps_max(
-            settings.average_momentum, settings.momentum, settings.has_second_moments
+            settings.average_momentum, settings.momentum, settings.has_second_moments, self._config
         )
         self.decision = Decision(
             every_steps=settings.every_steps,
@@ -124,7 +116,7 @@ class Pacing:
         self._offer_bytes = self._least_bytes  # of an offer of the whole model, as measured; the answer likewise
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
-        self._density, self._run_size = Density(), run_size
+        self._density, self._run_size = Density(settings.thresholds), run_size
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
@@ -148,7 +140,7 @@ class Pacing:
         self._density.on_steps(done)
         if done.step_s <= 0 or (now < self._reassess_at and not self._is_first_cost_known()):
             return []
-        self._reassess_at = now + REASSESS_S
+        self._reassess_at = now + self._config.reassess_s
         self._measure(done, now)
         return self._reassess(now)
 
@@ -163,7 +155,7 @@ class Pacing:
             if awaited is not None:
                 self._on_answer(event, *awaited, now)
         elif isinstance(event, Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
-            self._failed_share += SMOOTH * (event.failed / max(1, event.blocks) - self._failed_share)
+            self._failed_share += self._config.cost_weight * (event.failed / max(1, event.blocks) - self._failed_share)
 
     def on_effects(self, effects: list[Effect], now: float) -> None:
         """Counts the bytes of payloads that are sent, and learns what an offer of the whole model takes."""
@@ -175,7 +167,9 @@ class Pacing:
                 if share is not None:
                     whole = len(effect.body) / share / self._momentum_cost
                     # An offer may hold less than its share, so the estimate has a lower bound.
-                    self._offer_bytes = _average(self._offer_bytes, max(self._least_bytes, whole))
+                    self._offer_bytes = _average(
+                        self._offer_bytes, max(self._least_bytes, whole), self._config.cost_weight
+                    )
 
     # -- Decisions -------------------------------------------------------------------------------------
 
@@ -193,20 +187,20 @@ class Pacing:
                 return False
         return True
 
-    def is_line_busy(self, now: float) -> bool:
+    def is_link_busy(self, now: float) -> bool:
         """Would anything else that we send now delay exchanges?"""
-        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > QUEUED_S
+        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > self._config.busy_queue_s
 
     def share_with(self, peer: bytes) -> float:
         """Returns the share of the model to offer to `peer` now.
 
-        On a slow line it follows the congestion windows at once, without waiting for the rule.
+        On a slow connection it follows the congestion windows at once, without waiting for the rule.
         """
         blocks, window = self.decision.blocks, self.windows.with_peer(peer)
         if self._pinned_blocks is not None:
             return blocks
         if self.decision.by_bytes:
-            most = blocks if self.bucket.has_cap else min(1.0, CHANGE * blocks)
+            most = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
             blocks = min(most, self.windows.ours.bytes / OPEN_MAX / self._whole_bytes)
         elif not window.has_queued:
             return blocks
@@ -222,7 +216,7 @@ class Pacing:
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
             return 1.0
-        return max(WEIGHT_MIN, min(1.0, SLOW_PERIODS * self.every_s / round_trip_s))
+        return max(WEIGHT_MIN, min(1.0, self._config.slow_periods * self.every_s / round_trip_s))
 
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
         """Takes the effects of an attempt to begin an exchange; the next attempt follows a later report of the trainer.
@@ -253,8 +247,9 @@ class Pacing:
         pace, figures = self.decision, self.figures
         if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
             return 1.0
-        by_share = min(1.0, figures.density) * pace.every_steps / RATIO / pace.blocks
-        return min(by_share, pace.every_steps / max(1e-9, every_by_cpu(figures, pace.blocks, CPU_SHARE_MAX)))
+        by_share = min(1.0, figures.density) * pace.every_steps / self._config.ratio / pace.blocks
+        by_cpu = every_by_cpu(figures, pace.blocks, self._config.cpu_share_by_bytes, self._config)
+        return min(by_share, pace.every_steps / max(1e-9, by_cpu))
 
     @property
     def _open_per_peer(self) -> int:
@@ -263,12 +258,12 @@ class Pacing:
 
     @property
     def _momentum_cost(self) -> float:
-        return MOMENTUM_COST if self.decision.with_momentum else 1.0
+        return self._config.momentum_cost if self.decision.with_momentum else 1.0
 
     def _on_answer(self, event: PayloadReceived, sent_at: float, share: float, now: float) -> None:
         # Our own answers take about as many bytes as this one. A valid answer is never larger than its offer.
         whole = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
-        self._answer_bytes = _average(self._answer_bytes, whole)
+        self._answer_bytes = _average(self._answer_bytes, whole, self._config.cost_weight)
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
@@ -278,38 +273,42 @@ class Pacing:
     def _is_first_cost_known(self) -> bool:
         """Have enough exchanges ended by now to tell for the first time what one costs?"""
         ended = self._exchanges.completed + self._exchanges.answered
-        return self._cpu_before is not None and self._cpu_before[1] < COST_KNOWN_FROM <= ended
+        return self._cpu_before is not None and self._cpu_before[1] < self._config.cost_known_from <= ended
 
     def _measure(self, done: StepsDone, now: float) -> None:
         ended = self._exchanges.completed + self._exchanges.answered
         if self._cpu_before is not None and ended > self._cpu_before[1]:
             cost = (done.exchange_cpu_s - self._cpu_before[0]) / (ended - self._cpu_before[1])
-            whole = cost * (1 + FIXED_SHARE) / (self.decision.blocks + FIXED_SHARE)
-            self._cpu_per_exchange_s = _average(self._cpu_per_exchange_s, whole / self._momentum_cost)
+            whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
+            self._cpu_per_exchange_s = _average(
+                self._cpu_per_exchange_s, whole / self._momentum_cost, self._config.cost_weight
+            )
         self._cpu_before = (done.exchange_cpu_s, ended)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         self.figures = Measurements(
-            step_s=_average(self.figures.step_s, done.step_s, 0.3),
-            step_cpu_s=_average(self.figures.step_cpu_s, done.step_cpu_s or done.step_s, 0.3),
+            step_s=_average(self.figures.step_s, done.step_s, self._config.step_weight),
+            step_cpu_s=_average(self.figures.step_cpu_s, done.step_cpu_s or done.step_s, self._config.step_weight),
             exchange_cpu_s=self._cpu_per_exchange_s,
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
             whole_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             window_bytes=self.windows.total_bytes,
-            is_line_slow=self.windows.has_queued,
+            is_link_slow=self.windows.has_queued,
             density=self._density.after(done, self._failed_share, self._run_size()),
-            cpu_share=max(self._cpu_share, CPU_SHARE_UNLIKE if done.is_pulled else 0),
+            cpu_share=max(self._cpu_share, self._config.cpu_share_non_iid if done.is_pulled else 0),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
-            momentum_steps_max=int(self._momentum_steps_max * (CHANGE if self.decision.with_momentum else 1)),
+            momentum_steps_max=int(
+                self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)
+            ),
         )
 
     def _reassess(self, now: float) -> list[Effect]:
         """Applies the rule: the pace changes only if the difference is marked, the number of slots always."""
-        wanted, before = decide(self.figures, self._pinned_every, self._pinned_blocks), self.decision
+        wanted, before = decide(self.figures, self._pinned_every, self._pinned_blocks, self._config), self.decision
         is_same = (
             (wanted.by_bytes, wanted.with_momentum) == (before.by_bytes, before.with_momentum)
-            and _are_close(wanted.every_steps, before.every_steps)
-            and _are_close(wanted.blocks, before.blocks)
+            and self._are_close(wanted.every_steps, before.every_steps)
+            and self._are_close(wanted.blocks, before.blocks)
         )
         self.decision = replace(before, slots=wanted.slots) if is_same else wanted
         effects = self._set_period()
@@ -337,17 +336,16 @@ class Pacing:
         every = self.decision.every_steps
         times = max(1, min(every, math.ceil(self.every_s / REPORT_S)))
         period = math.ceil(every / times)
-        is_as_good = self._period < period and every % self._period == 0 and _are_close(period, self._period)
+        is_as_good = self._period < period and every % self._period == 0 and self._are_close(period, self._period)
         if period == self._period or is_as_good:
             return []
         self._period = period
         return [SetPeriod(period)]
 
+    def _are_close(self, a: float, b: float) -> bool:
+        return max(a, b) <= self._config.change_min * min(a, b)
 
-def _are_close(a: float, b: float) -> bool:
-    return max(a, b) <= CHANGE * min(a, b)
 
-
-def _average(average: float, value: float, weight: float = SMOOTH) -> float:
+def _average(average: float, value: float, weight: float) -> float:
     """Returns the moving average after another measurement; the first one counts in full."""
     return average + weight * (value - average) if average > 0 else value

@@ -12,9 +12,8 @@ from gossip.protocol.members.membership import Membership, is_trained
 class Partners:
     """Draws partners independently and, unless weights say otherwise, uniformly.
 
-    The mixing time of random gossip is proven for such choices (Boyd et al. 2006). A preference for partners in the
-    node's own region was tried and dropped: where regions hold unlike data, their models drift too far apart to be
-    averaged (analysis/regions.py).
+    The mixing time of random gossip is proven for such choices (Boyd et al. 2006). Preferring the node's own region
+    harms: where regions hold non-IID data, their models drift too far apart to be averaged (analysis/regions.py).
     """
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:

@@ -1,15 +1,15 @@
-"""Queueing delay in our own line and in each peer's, from time stamps, as in LEDBAT (RFC 6817).
+"""Queueing delay in our own connection and in each peer's, from time stamps, as in LEDBAT (RFC 6817).
 
 An offer carries a stamp of its sender's clock. The answer brings back the offer's one-way delay and a stamp of the
 answering peer's clock, from which the answer's own delay follows. Both delays contain the unknown offset between the
-two clocks, so only the excess over the recent minimum is used. That excess is queueing delay, most of it in the line of
-the side that sent.
+two clocks, so only the excess over the recent minimum is used. That excess is queueing delay, most of it in the
+connection of the side that sent.
 
-Clocks drift, so the minimum is renewed every BASE_S. A queue that lasts longer than that raises the minimum and would
-be missed, but it still shows in the sum of both ways, in which offset and drift cancel out.
+Clocks drift, so the minimum is renewed every `base_delay_s`. A queue that lasts longer than that raises the minimum and
+would be missed, but it still shows in the sum of both ways, in which offset and drift cancel out.
 
-A peer that sends false stamps about its own line only slows down or speeds up our exchanges with itself. About our line
-each peer has one vote among many, and no vote can exceed the round trip of the peer's own answer.
+A peer that sends false stamps about its own connection only slows down or speeds up our exchanges with itself. About
+our connection each peer has one vote among many, and no vote can exceed the round trip of the peer's own answer.
 """
 
 from __future__ import annotations
@@ -17,17 +17,14 @@ from __future__ import annotations
 import math
 import statistics
 from collections import OrderedDict, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+
+from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 
 STAMPS_PER_S = 10_000
 STAMPS = 2**32  # stamps wrap around here, every five days; only differences are used
 ROUNDING_S = 2 / STAMPS_PER_S  # largest rounding error of two stamps, in seconds
 
-# A minimum counts for this time to twice this time. Clocks that drift apart by 100 us per second then look like a queue
-# of at most 12 ms.
-BASE_S = 60.0
-RECENT_TRIPS = 2  # measurements kept per peer; the least counts, because one may have waited for a busy process
-VOTES_S = 3.0  # how long a peer's measurement of our own line counts
 PEERS_MAX = 64
 
 
@@ -48,44 +45,45 @@ def _signed_s(ticks: int) -> float:
 
 @dataclass(slots=True)
 class _RecentMinimum:
-    """The minimum over the last BASE_S to 2 * BASE_S."""
+    """The minimum over the last one to two periods."""
 
+    period_s: float
     before_s: float = math.inf
     current_s: float = math.inf
     renew_at: float = -math.inf
 
     def take(self, seconds: float, now: float) -> float:
         if now >= self.renew_at:
-            self.before_s, self.current_s, self.renew_at = self.current_s, math.inf, now + BASE_S
+            self.before_s, self.current_s, self.renew_at = self.current_s, math.inf, now + self.period_s
         self.current_s = min(self.current_s, seconds)
         return min(self.before_s, self.current_s)
 
 
-@dataclass(slots=True)
 class _PeerDelays:
     """One-way delays to one peer and back."""
 
-    first: tuple[int, int]  # raw delays of the first round trip; the later ones are taken relative to them
-    least_s: float = math.inf  # minimum of both ways together, since the link is up
-    there: _RecentMinimum = field(default_factory=_RecentMinimum)
-    back: _RecentMinimum = field(default_factory=_RecentMinimum)
-    recent: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_TRIPS))
-    heard_at: float = -math.inf
+    def __init__(self, first: tuple[int, int], config: CongestionConfig) -> None:
+        self.first = first  # raw delays of the first round trip; the later ones are taken relative to them
+        self.least_s = math.inf  # minimum of both ways together, since the link is up
+        self.there, self.back = _RecentMinimum(config.base_delay_s), _RecentMinimum(config.base_delay_s)
+        self.recent: deque[tuple[float, float]] = deque(maxlen=config.recent_trips)
+        self.heard_at = -math.inf
 
     def take(self, there: int, back: int, now: float) -> tuple[float, float]:
-        """Returns the queueing delay in our line and in the peer's, in seconds, from the raw delays of a round trip."""
+        """Returns the queueing delay in our connection and in the peer's, in seconds, from a round trip's delays."""
         there_s, back_s = (_signed_s(raw - first) for raw, first in zip((there, back), self.first, strict=True))
         self.least_s = min(self.least_s, there_s + back_s)
         there_min_s, back_min_s = self.there.take(there_s, now), self.back.take(back_s, now)
-        # What the two minima hide may stand in either line: half of it is added to each.
+        # What the two minima hide may stand in either connection: half of it is added to each.
         hidden_s = (there_min_s + back_min_s - self.least_s) / 2
         return max(0.0, there_s - there_min_s + hidden_s), max(0.0, back_s - back_min_s + hidden_s)
 
 
 class QueueingDelay:
-    """Queueing delay, in seconds, of our own line and of each peer's."""
+    """Queueing delay, in seconds, of our own connection and of each peer's."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
+        self._config = config
         self._peers: OrderedDict[bytes, _PeerDelays] = OrderedDict()  # the peer heard last comes last
 
     def on_trip(self, peer: bytes, there: int, back: int, round_trip_s: float, now: float) -> bool:
@@ -96,10 +94,10 @@ class QueueingDelay:
         if not -ROUNDING_S <= _signed_s(there + back) <= round_trip_s + ROUNDING_S:
             self.forget(peer)
             return False
-        delays = self._peers.pop(peer, None) or _PeerDelays((there, back))
+        delays = self._peers.pop(peer, None) or _PeerDelays((there, back), self._config)
         ours_s, theirs_s = delays.take(there, back, now)
         if max(ours_s, theirs_s) > round_trip_s + ROUNDING_S:  # the peer's clock was set, or its process restarted
-            delays = _PeerDelays((there, back))
+            delays = _PeerDelays((there, back), self._config)
             ours_s, theirs_s = delays.take(there, back, now)
         delays.recent.append((ours_s, theirs_s))
         delays.heard_at = now
@@ -109,8 +107,8 @@ class QueueingDelay:
         return True
 
     def ours_s(self, now: float) -> float:
-        """Returns the delay in our own line: the median over the peers heard within VOTES_S; 0 without any."""
-        heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= VOTES_S]
+        """Returns the delay in our own connection: the median over the peers heard within `votes_s`; 0 without any."""
+        heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.votes_s]
         if not heard:
             return 0.0
         # The median of three or more peers rejects an outlier; with fewer, each peer's least recent delay is used.
@@ -118,12 +116,12 @@ class QueueingDelay:
         return statistics.median_high(ours_s for ours_s, _ in votes)
 
     def theirs_s(self, peer: bytes) -> float:
-        """Returns the delay in that peer's line; 0 if unknown."""
+        """Returns the delay in that peer's connection; 0 if unknown."""
         delays = self._peers.get(peer)
         return min(theirs_s for _, theirs_s in delays.recent) if delays is not None and delays.recent else 0.0
 
     def theirs_typical_s(self) -> float:
-        """Returns the median delay in the peers' lines; 0 if unknown."""
+        """Returns the median delay in the peers' connections; 0 if unknown."""
         return statistics.median_low([self.theirs_s(peer) for peer in self._peers]) if self._peers else 0.0
 
     def forget(self, peer: bytes) -> None:

@@ -1,0 +1,136 @@
+"""The exchange policy: what a node offers, how far it follows a peer, and what it learns from each update.
+
+The mixer does the arithmetic of an exchange, and asks its policy at each decision. The built-in trainer and a user's
+loop get the same `ExchangePolicy` from their `Replica`; they differ in its config, and in what they can tell it.
+
+    update -> Trust -> what stays of it -> UpdateAlignment -> non-IID? -> more exchanges
+    (protocol/exchanging/density.py)
+                                        |                             \\-> DriftCorrection on
+                                        \\-> DriftCorrection -> added to later steps
+
+Drift correction removes the alignment that switched it on, so `UpdateAlignment` latches. Trust measures almost the same
+cosine for each single peer, and follows that peer less only if it exceeds what the other peers show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.drift import DriftCorrection
+from gossip.mixing.heterogeneity import UpdateAlignment
+from gossip.mixing.second_moments import importance
+from gossip.mixing.trust import Trust
+from gossip.mixing.update import Update, Vector
+
+# Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
+# (all 0 in the last rounds of a run) the oldest is offered first.
+AGE_SCORE = np.float32(1e-30)
+
+
+class Policy:
+    """What a mixer asks of its policy. These answers are plain gossip averaging: every peer is followed in full."""
+
+    def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
+        """A new float32[blocks], not negative where `drift` is not: the blocks with the highest scores are offered.
+
+        drift: float32[blocks], since each was last mixed. ages: int32[blocks], exchanges since then.
+        """
+        return drift + AGE_SCORE * ages.astype(np.float32)
+
+    def share_of(self, update: Update) -> float:
+        """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
+        return 1.0
+
+    def accepts(self, update: Update, *vectors: Vector) -> bool:
+        """Whether what is left of the update may stay. If not, the policy has taken it from the vectors."""
+        return True
+
+    def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
+        """Take note of what has stayed of an update. failed: bool[its blocks], true where nothing was mixed."""
+
+    @property
+    def seems_non_iid(self) -> bool:
+        """Whether updates call for more exchanges, because they keep pointing the same way."""
+        return False
+
+
+class ExchangePolicy(Policy):
+    """The policy that ships. Only the trainer's thread changes it; other threads may read properties and `correct`."""
+
+    def __init__(self, n_blocks: int, config: PolicyConfig, statistics: Sequence[slice], has_own_data: bool) -> None:
+        """statistics: where x has running statistics. has_own_data: other members' labels are unknown."""
+        self.config = config
+        self.trust = Trust(config.trust, statistics)
+        self._n_blocks, self._statistics, self._has_own_data = n_blocks, statistics, has_own_data
+        is_watched = has_own_data or config.drift.enabled
+        self._alignment = UpdateAlignment(n_blocks, config.heterogeneity) if is_watched else None
+        self._correction: DriftCorrection | None = None
+        self._importance: Vector | None = None  # float32[blocks], positive
+
+    # -- For the mixer -------------------------------------------------------------------------------
+
+    def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
+        return super().scores(drift if self._importance is None else drift * self._importance, ages)
+
+    def share_of(self, update: Update) -> float:
+        return self.trust.share_of(update) if self.config.trust.enabled else 1.0
+
+    def accepts(self, update: Update, *vectors: Vector) -> bool:
+        return self.trust.accepts(update, *vectors)
+
+    def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
+        for learner in (self._alignment, self._correction):
+            if learner is not None:
+                learner.add(update, failed)
+
+    # -- For the trainer -----------------------------------------------------------------------------
+
+    @property
+    def seems_non_iid(self) -> bool:
+        return self._has_own_data and self._alignment is not None and self._alignment.seems_non_iid
+
+    @property
+    def seems_iid(self) -> bool:
+        """Whether updates show that the members' data are IID. False while that is unknown."""
+        return self._alignment is not None and self._alignment.seems_iid
+
+    def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
+        """The trainer has common samples: see `Trust.judge_by`. Without any, only long updates are cut."""
+        self.trust.judge_by(loss, gradient)
+
+    def wants_gradient(self, steps: int, given: int) -> bool:
+        """Whether `trust.on_gradient` is due after so many steps, when so many were found on these common samples."""
+        config = self.config.trust
+        return config.enabled and (steps % config.gradient_every_steps == 0 or given < config.gradients_at_start)
+
+    def on_new_state(self) -> None:
+        """Training begins or goes on, perhaps with another x."""
+        self.trust.forget_updates()
+        self._correction = None
+
+    def on_second_moments(self, squares: Vector) -> None:
+        """Take Adam's second moments, float32[n * BLOCK], to weight blocks by them."""
+        if self.config.offer.by_importance:
+            self._importance = importance(squares, self.config.offer.importance_min)
+
+    def on_steps(self, steps: int, has_lost_peer: bool = False) -> None:
+        """Correct drift from when updates point the same way until they point back and forth.
+
+        steps: that x contains. has_lost_peer: the corrections of the remaining members no longer add up to zero, so
+        each begins anew.
+        """
+        if self._alignment is None or not self.config.drift.enabled:
+            return
+        if has_lost_peer or self._alignment.seems_iid:
+            self._correction = None
+        elif self._correction is None and self._alignment.value > self.config.heterogeneity.non_iid_above:
+            self._correction = DriftCorrection(self._n_blocks, steps, self.config.drift, self._statistics)
+
+    def correct(self, change: Vector, piece: slice, steps: int, in_advance: bool = True) -> Vector | None:
+        """`DriftCorrection.add_to`; None while drift is not corrected."""
+        correction = self._correction  # the trainer's thread may drop it at any time
+        return None if correction is None else correction.add_to(change, piece, steps, in_advance)

@@ -1,0 +1,49 @@
+"""The update that one exchange makes to a model."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.ranges import RANGES
+
+Vector = NDArray[np.float32]
+
+
+class Update(NamedTuple):
+    """What an exchange with `peer` adds to blocks, int32[n]: levels, int8[n, BLOCK], times by, float32[n]."""
+
+    peer: bytes
+    blocks: NDArray[np.int32]
+    levels: NDArray[np.int8]
+    by: NDArray[np.float32]
+    length: float  # root mean square over the coordinates, before any of it was dropped
+
+    @property
+    def change(self) -> NDArray[np.float32]:
+        """float32[n, BLOCK]."""
+        return self.levels * self.by[:, None]
+
+    def without(self, blocks: NDArray[np.int64]) -> Update:
+        """The same update in all other blocks."""
+        kept = ~np.isin(self.blocks, blocks)
+        rest = self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
+        if kept.all():
+            return rest
+        return rest._replace(length=float(np.sqrt(np.mean(np.square(rest.change)))) if kept.any() else 0.0)
+
+    def add_to(self, *vectors: Vector) -> None:
+        for vector in vectors:
+            vector.reshape(-1, BLOCK)[self.blocks] += self.change
+
+    def take_from(self, *vectors: Vector) -> None:
+        for vector in vectors:
+            vector.reshape(-1, BLOCK)[self.blocks] -= self.change
+
+
+def displacement(codes: NDArray[np.uint8], bits: int, sign: int) -> NDArray[np.float32]:
+    """What one level adds to a block, float32[n]. codes: uint8[n], of the offer. sign: 1 for the responder, else -1."""
+    return (RANGES[codes] * (sign / 2.0**bits)).astype(np.float32)

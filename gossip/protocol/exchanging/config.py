@@ -1,0 +1,178 @@
+"""The thresholds that decide when a node exchanges, how much, and with whom, with the defaults that ship.
+
+Each node decides these for itself; none is part of the wire format. `analysis/ablation.py` varies any of them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PaceConfig:
+    """How often a node exchanges, and what share of the model: frequency.py and pacing.py."""
+
+    # Steps between two exchanges. Fewer spend CPU time on small messages; more leave members unheard of for long.
+    every_min: int = 2
+    every_max: int = 512
+    # Steps between two exchanges divided by the share of the model in one: the value to aim at, and the value above
+    # which accuracy falls for nodes with different classes. Bytes are inversely proportional to it.
+    ratio: float = 20.5
+    ratio_max: float = 160.0
+    # Share of the model in one exchange. Less is mostly headers; more leaves nothing to offer while it is in flight.
+    blocks_min: float = 0.05
+    blocks_max: float = 0.5
+    # Share of a core for exchanges, begun and answered ones together. A step of the MNIST MLP takes less CPU time than
+    # an exchange, so with non-IID data a node offers half of that model every 80 steps, as rarely as `ratio_max`
+    # allows. With a quarter of a core, four nodes with three digits each end 0.4 point higher, but on two cores they
+    # take 1.5 times as long, and send six times the bytes (analysis/bench/exchange_cost.py prints the share).
+    cpu_share: float = 0.05
+    cpu_share_non_iid: float = 0.15  # the same where members bring data of their own, whose models drift apart faster
+    cpu_share_by_bytes: float = 0.2  # the same where bytes set the pace; lower leaves a slow connection partly idle
+    # The cost model. Too high values make exchanges rarer than necessary; too low ones exceed the shares above.
+    loop_factor: float = 2.0  # CPU time of an exchange over what the workers measure: sockets take as much again
+    fixed_share: float = 0.25  # fixed CPU time, as a share of the model: measured 0.15 ms + 0.57 ms x blocks
+    momentum_cost: float = (
+        1.5  # bytes with momentum over bytes without; an exchange offers that many times fewer blocks
+    )
+    # The longest period, in steps, at which "auto" averages momentum, which covers about the last ten steps, and Adam's
+    # second moments, which cover about 1,000. Longer spends bytes on what is soon forgotten (momentum.py).
+    momentum_steps_max: int = 4
+    second_moments_steps_max: int = 512
+    capped_exchange_s: float = 0.2  # of an upload cap for one exchange; longer makes bursts, shorter more headers
+    change_min: float = 1.3  # the pace changes only by this factor or more; lower follows noise, and fills the log
+    reassess_s: float = 1.0  # between two applications of the rule; longer reacts later
+    cost_known_from: int = 6  # exchanges after which the rule is applied at once; fewer measure the warm-up
+    step_weight: float = 0.3  # of a new step time in its moving average; higher follows faster, and is noisier
+    cost_weight: float = 0.1  # the same for bytes, CPU time and failures of exchanges
+    # A peer that answers within so many periods is chosen as often as any other, a slower one less often. Higher keeps
+    # more blocks in flight; lower mixes a distant peer's data in more slowly.
+    slow_periods: float = 4
+    busy_queue_s: float = 0.1  # queueing delay from which data chunks wait (RFC 6817); higher delays exchanges
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DensityConfig:
+    """How much the data need, as a factor on 1 / `PaceConfig.ratio`: density.py. Higher costs bytes in proportion."""
+
+    # An alarm begins where the share of failed blocks or the relative distance between models exceeds its limit, and
+    # ends when both are below a share of it. Eight nodes are 0.25 apart; an alarm there would cost a fifth more bytes
+    # for 0.2 point with non-IID shards. 32 nodes are 0.4 apart in a short run, and end 1.2 points higher with it.
+    failed_share_max: float = 0.15
+    distance_max: float = 0.4
+    alarm_ends_at: float = 0.6
+    alarm: float = 2.0  # the density during an alarm with non-IID data
+    # With IID data: the density at the largest distance so far, which peaks with the learning rate; the power of the
+    # distance by which it falls from there; and its floor. A higher power saves bytes late in a run.
+    iid: float = 0.75
+    iid_power: float = 4
+    iid_min: float = 0.04
+    # Gradient noise, which exchanges average out, falls with the loss. Below this share of a guess's loss the density
+    # falls with its square. Higher costs accuracy: four nodes on CIFAR-10, whose loss stays above it, end 3 points
+    # lower with one exchange of the model per epoch.
+    learnt_below: float = 0.25
+    loss_steps: int = 50  # over which that loss is averaged; fewer make the pace flap
+    spreads_min: int = 8  # times in a run that what a node has learnt reaches everybody; fewer lets it overfit
+    # Where updates show that members' own data are non-IID. Eight nodes with Dirichlet(0.3) end 0.7 point higher with
+    # 22 % of the model every 2 steps than with 10 %.
+    non_iid: float = 3.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadlineConfig:
+    """How long a node waits for peers: exchange.py."""
+
+    # The wait for an answer: before any round trip is known, at least, and at most. A lost message blocks its slot for
+    # that long: with a minimum of 0.5 s, a swarm that lost 20 % of its messages exchanged a third as often. Shorter
+    # waits give up on answers that are only late.
+    first_s: float = 3.0
+    min_s: float = 0.2
+    max_s: float = 15.0
+    # The wait before the next offer to a peer that refused one, doubling up to the maximum. Without it offers fill a
+    # slow connection: a simulated node refused 96 % of them, and a newcomer never got the model from it. Longer waits
+    # leave a peer out that was busy only for a moment.
+    backoff_first_s: float = 0.25
+    backoff_max_s: float = 8.0
+    # An exchange older than so many typical round trips, and than the minimum, takes no slot. Higher lets a slow peer
+    # block the only one; lower keeps more blocks in flight.
+    slow_round_trips: float = 2
+    slow_min_s: float = 0.02
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CongestionConfig:
+    """How many bytes may be under way: congestion.py, queueing_delay.py and token_bucket.py."""
+
+    # Queueing delay to aim at in our own connection and in a peer's (LEDBAT, RFC 6817, allows 0.1 s). A probe waits in
+    # both queues, and has 0.6 s to be answered. Lower leaves the connection idle at times.
+    ours_target_s: float = 0.12
+    theirs_target_s: float = 0.3
+    window_first_bytes: int = 32_768  # 0.25 s at 1 mbit/s; more meets a queue of our own making, less starts slowly
+    window_min_bytes: int = 8_192  # more overloads the slowest connections; less is mostly headers
+    # The queue counts as empty if it was below this share of the target in so many round trips in a row. Looser values
+    # grow the window faster, and overshoot more.
+    clear_share: float = 0.1
+    clear_trips: int = 4
+    # After so many round trips with an empty queue and a half-used window, a connection no longer counts as slow. Fewer
+    # forget a real limit; more keep exchanges small for long after a busy moment.
+    calm_trips: int = 64
+    # Change per round trip: bytes to grow by, the share to grow by while the queue is empty, and the share to shrink by
+    # at twice the target. Larger values adapt sooner, and oscillate more.
+    growth_bytes: int = 2_000
+    clear_growth: float = 0.1
+    shrink: float = 0.2
+    # A minimum of the one-way delay counts for this time to twice as long. Clocks that drift apart by 100 us per second
+    # then look like a queue of 12 ms at most; shorter takes a lasting queue for the minimum.
+    base_delay_s: float = 60.0
+    recent_trips: int = 2  # per peer, of which the least counts; more ignore a busy process better, and react later
+    votes_s: float = (
+        3.0  # how long a peer's measurement of our connection counts; longer has more votes, but older ones
+    )
+    # The token bucket's size, in seconds of the cap. With the debt of one offer it bounds the excess in any window:
+    # 0.4 s, which is 4 % of 10 s. Smaller loses bandwidth whenever the process is not scheduled.
+    bucket_s: float = 0.2
+    debt_refuses_s: float = 0.2  # beyond this debt a node refuses offers and fragments; lower refuses more peers
+    # The largest debt that is remembered. The cap is promised over any ten seconds; control messages may exceed it when
+    # many nodes crash, and a larger debt would then stop exchanges for minutes.
+    debt_max_s: float = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreditConfig:
+    """How many of a peer's offers are answered: offer_credit.py."""
+
+    # Times as many offers per step as the median peer makes. Higher gives a flooding peer more influence. Lower refuses
+    # honest ones: up to 7 % of their offers where speeds are ten times apart, and up to a quarter of those between
+    # uncapped members where most others are capped.
+    share_max: float = 1.5
+    # An offer up to this many times the usual size, or that of our own, counts as one. Lower penalises fast
+    # connections.
+    size_max: float = 2.0
+    burst: float = 8.0  # offers that nobody has to earn; fewer refuse by chance, since partners are drawn at random
+    peers_min: int = 4  # that must be known before anybody is refused; with fewer, one peer sets the median
+    known_from_steps: int = 50  # of a peer until its rate counts; fewer judge by chance
+    memory_steps: int = 400  # over which a peer's offers are counted; fewer follow a change of pace sooner, and noise
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchConfig:
+    """The automatic batch size: batch_size.py."""
+
+    change_min: float = 1.5  # the batch changes only by this factor or more; lower follows the noise of busy machines
+    first_s: float = 2.0  # before the first decision, and between attempts; sooner, members have reported no rate yet
+    reassess_s: float = 10.0  # between two decisions; shorter has members react to each other's changes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeConfig:
+    """All of the above."""
+
+    pace: PaceConfig = field(default_factory=PaceConfig)
+    density: DensityConfig = field(default_factory=DensityConfig)
+    deadlines: DeadlineConfig = field(default_factory=DeadlineConfig)
+    congestion: CongestionConfig = field(default_factory=CongestionConfig)
+    credit: CreditConfig = field(default_factory=CreditConfig)
+    batch: BatchConfig = field(default_factory=BatchConfig)
+
+
+DEFAULTS = ExchangeConfig()

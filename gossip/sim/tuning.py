@@ -1,0 +1,19 @@
+"""The thresholds with which simulated nodes run: those that ship, unless an analysis script varies them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
+from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tuning:
+    """`util.overrides.with_overrides` changes a field by its name, such as "policy.trust.length_ratio_max"."""
+
+    policy: PolicyConfig = BUILT_IN_TRAINER
+    exchange: ExchangeConfig = DEFAULTS
+
+
+SHIPPED = Tuning()
