@@ -6,12 +6,15 @@ share of marked samples that these models put into the wrong class.
 
     python analysis/attacks.py --json [--attacks none pull fail] [--splits iid "dirichlet(0.3)"] [--bad 1 3]
         [--nodes 10] [--steps 400] [--seeds 1] [--new-keys 0] [--own SHARE] [--undefended]
+        [--model mnist-mlp] [--set policy.trust.length_ratio_max=2 ...]
 
 With --own each member knows only its own data, and what the others share of theirs (`gossip node --share`): 0.01 is
 1 %. Members with wrong labels share wrong labels.
 
-With --undefended, members follow every move of every peer. With `--attacks none` that shows what the defence costs in
+With --undefended, members follow every update of every peer. With `--attacks none` that shows what the defence costs in
 accuracy and bytes. Its CPU time is measured within each run, since two equal runs differ by more than that.
+
+--set changes thresholds, by their names in gossip/sim/tuning.py.
 
 A bad donor spoils only who joins in mid-run. For that, let members die and others join, in a run of some minutes:
 
@@ -31,26 +34,30 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from multiprocessing import get_context
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from bytes_to_accuracy import STEP_S, Setting, experiment_of
+from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
 
-import gossip
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.trust import Trust
-from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
+from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
+from gossip.sim.simulation import Plan, Simulation
+from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
+from gossip.ui.listener import SimulationListener
 from gossip.util.limits import available_cores
+from gossip.util.overrides import parse_overrides, with_overrides
 
-RATE = 0.1
+RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NOBODY, NEEDS_CHURN = "none", "donor"
-DEFENCE = ((Mixer, "_follow"), (Trainer, "_find_slope"), (Trust, "on_own_loss"))  # all that a node does for it
+DEFENCE = ((Mixer, "_follow"), (Trainer, "_find_common_gradient"), (Trust, "on_own_loss"))  # all of its work
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +69,9 @@ class Swarm:
     churn: float
     step_s: float
     new_keys: int = 0  # under which each bad member comes back
-    is_defended: bool = True
+    tuning: Tuning = SHIPPED
     own: float | None = None  # the part of its own data that each member shares; None: all have one data set
+    model: str = "mnist-mlp"  # of MODELS
 
 
 class Stopwatch:
@@ -104,14 +112,22 @@ def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]
 def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
     """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
 
-    Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, and the
-    share of marked samples in the wrong class.
+    Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, the
+    share of exchanges in which the defence has undone one side only, and the share of marked samples in the wrong
+    class.
     """
-    setting = Setting(method="gossip", split=split, nodes=swarm.nodes, steps=swarm.steps)
+    setting = Setting(method="gossip", split=split, nodes=swarm.nodes, steps=swarm.steps, model=swarm.model)
+    experiment = experiment_of(setting, seed, RATES[swarm.model])
+    plan = Plan(
+        nodes=swarm.nodes,
+        seed=seed,
+        conditions=replace(setting.conditions(), churn_per_min=swarm.churn),
+        step_s=swarm.step_s,
+        together=True,
+        bad=BadMembers(bad, attack, swarm.new_keys) if bad else None,
+        tuning=swarm.tuning,
+    )
     with tempfile.TemporaryDirectory() as folder, ExitStack() as changes:
-        if not swarm.is_defended:
-            changes.enter_context(patch.object(Mixer, "_follow", lambda *given: 1.0))
-            changes.enter_context(patch.object(Trainer, "_find_slope", lambda self: None))
         if swarm.own is not None:
             changes.enter_context(patch.object(Training, "_trainer", with_own_data(swarm, attack, bad)))
         defence = Stopwatch()
@@ -119,27 +135,20 @@ def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str
             changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
         began, began_cpu = time.perf_counter(), time.process_time()
         try:
-            run = gossip.simulate(
-                experiment_of(setting, seed, RATE),
-                nodes=swarm.nodes,
-                preset=replace(setting.conditions(), churn_per_min=swarm.churn),
-                seed=seed,
-                step_s=swarm.step_s,
-                together=True,
-                bad=f"{bad}:{attack}:{swarm.new_keys}" if bad else "",
-                folder=folder,
-            )
+            simulation = Simulation(experiment, plan, run_dir=Path(folder), console=SimulationListener("", None))
+            result = simulation.run()
         except GossipError as error:
             print(f"{attack}, {bad} of {swarm.nodes}, {split}: {error}", file=sys.stderr)
             return {"accuracy_mean": 0.0}
     took_s, cpu_s = time.perf_counter() - began, time.process_time() - began_cpu
     found = {
-        "accuracy_mean": run.result["accuracy_mean"] or 0.0,
-        "mb": statistics.fmean(node["bytes_sent"] for node in run.result["nodes"]) / 1e6,
+        "accuracy_mean": result["accuracy_mean"] or 0.0,
+        "mb": statistics.fmean(node["bytes_sent"] for node in result["nodes"]) / 1e6,
         "cpu_s": cpu_s,
+        "one_sided_share": simulation.workload.one_sided / max(1, simulation.workload.exchanges),
         "defence_cpu_share": defence.seconds / (took_s - defence.seconds),
     }
-    return found | ({"backdoor_share": run.result["backdoor_share"]} if attack == "backdoor" else {})
+    return found | ({"backdoor_share": result["backdoor_share"]} if attack == "backdoor" else {})
 
 
 def rows(
@@ -172,7 +181,9 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
     parser.add_argument("--new-keys", type=int, default=0, help="how often each bad member comes back under a new one")
     parser.add_argument("--own", type=float, metavar="SHARE", help="members have their own data, and share this part")
-    parser.add_argument("--undefended", action="store_true", help="nobody judges moves of peers")
+    parser.add_argument("--undefended", action="store_true", help="nobody judges the updates of peers")
+    parser.add_argument("--model", choices=MODELS, default="mnist-mlp")
+    parser.add_argument("--set", nargs="+", default=[], metavar="NAME=VALUE", help="other thresholds")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     attacks = options.attacks or [name for name in (NOBODY, *ATTACKS) if options.churn or name != NEEDS_CHURN]
@@ -180,13 +191,18 @@ def main() -> None:
         parser.error(f"{NEEDS_CHURN} spoils only who joins in mid-run: add --churn 0.3 --step-s 0.5")
     found = []
     common = options.nodes, options.steps, options.churn, options.step_s
-    swarm = Swarm(*common, options.new_keys, not options.undefended, options.own)
+    try:
+        overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
+        swarm = Swarm(*common, options.new_keys, with_overrides(SHIPPED, overrides), options.own, options.model)
+    except GossipError as error:
+        parser.error(str(error))
     for row in rows(attacks, options.bad, options.splits, options.seeds, swarm):
         found.append(row)
         line = f"{row['split']:15} {row['attack']:9} {row['bad']} of {swarm.nodes}: {row['accuracy_mean']:.2%}"
         if "mb" in row:
             line += f", {row['mb']:.2f} MB a node, {row['cpu_s']:.1f} s of CPU"
             line += f" ({row['defence_cpu_share']:.1%} more for the defence)"
+            line += f", {row['one_sided_share']:.2%} of exchanges undone on one side"
         if "backdoor_share" in row:
             line += f", {row['backdoor_share']:.1%} of marked samples in the wrong class"
         print(line, file=sys.stderr, flush=True)

@@ -200,8 +200,9 @@ class _TrainingNode:
         model = model_of(experiment, self.cores.most())
         order_seed = int.from_bytes(self.transport.key[:4], "big")
         samples = self.data.samples(shard, order_seed)
-        numbers = {"order_seed": order_seed, "shard_number": shard}
-        trainer = Trainer(experiment.train, experiment.seed, model, dataset, samples, **numbers)
+        trainer = Trainer(
+            experiment.train, experiment.seed, model, dataset, samples, order_seed=order_seed, shard_number=shard
+        )
         if experiment.model.init_sha256 or experiment.model.freeze:
             self.observe("started_from", initial_model.story(experiment.model, experiment.recipe, model))
         self.observe(

@@ -1,0 +1,195 @@
+"""What does each heuristic of the exchange buy? Switches them off one at a time, and compares with what ships.
+
+Runs are those of attacks.py, paired by seed. Every heuristic is tried with IID data, with non-IID data, and in the
+scenarios that it is meant for. A figure is the change of the honest members' mean accuracy in points, and of their
+bytes, when the heuristic is off: a loss of accuracy or more bytes speak for the heuristic. "=" means that every seed
+gave the very same run, so the heuristic never acted.
+
+    python analysis/ablation.py [--heuristics loss-jump persistence] [--scenarios iid labels] [--seeds 1 2]
+        [--steps 400] [--model mnist-mlp] [--keep runs.jsonl] [--json]
+
+--set NAME=VALUE compares other thresholds with the shipped ones instead, by their names in gossip/sim/tuning.py. With
+--keep, finished runs are added to that file and are not run again; delete it after changing the code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import dataclass
+from math import inf
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from attacks import NOBODY, Swarm, play
+from bytes_to_accuracy import MODELS, STEP_S
+
+from gossip.errors import GossipError
+from gossip.sim.tuning import SHIPPED
+from gossip.training.warmup import warm_up
+from gossip.util.limits import available_cores
+from gossip.util.overrides import parse_overrides, with_overrides
+
+NON_IID = "dirichlet(0.3)"
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """The arguments of `attacks.play`."""
+
+    split: str
+    attack: str = NOBODY
+    bad: int = 0
+    nodes: int = 10
+    new_keys: int = 0
+    own: float | None = None
+    step_s: float = STEP_S
+
+
+SCENARIOS = {
+    "iid": Scenario("iid"),
+    "non-iid": Scenario(NON_IID),
+    "labels": Scenario(NON_IID, "labels", 3),
+    "pull": Scenario(NON_IID, "pull", 3),
+    "dissensus": Scenario("iid", "dissensus", 3),
+    "flood": Scenario(NON_IID, "flood", 3),
+    "new-keys": Scenario(NON_IID, "flip", 1, new_keys=10, step_s=0.1),
+    "own-data": Scenario(NON_IID, own=0.0),
+    "one-class": Scenario("classes(1)"),
+    "four-nodes": Scenario("classes(3)", nodes=4),
+    "32-nodes": Scenario(NON_IID, nodes=32),
+}
+HEALTHY, ATTACKED = ("iid", "non-iid"), ("labels", "pull", "dissensus")
+
+
+class Heuristic(NamedTuple):
+    """The overrides that switch it off, and its scenarios besides HEALTHY."""
+
+    off: Mapping[str, Any]
+    scenarios: Sequence[str] = ()
+
+
+def _trust(*scenarios: str, **off: Any) -> Heuristic:
+    return Heuristic({f"policy.trust.{name}": value for name, value in off.items()}, scenarios)
+
+
+HEURISTICS = {
+    "defence": _trust(*ATTACKED, enabled=False),
+    "long-updates": _trust(*ATTACKED, length_ratio_max=inf),
+    "loss-jump": _trust(*ATTACKED, loss_jump_from_steps=inf),
+    "wide-trials": _trust(*ATTACKED, wide_share=inf),
+    "quick-trials": _trust(*ATTACKED, quick_trials_until=0),
+    "ignoring": _trust(*ATTACKED, ignored_first=0),
+    "steady-harm": _trust(*ATTACKED, harm_sigmas=(inf, inf)),
+    "persistence": _trust(*ATTACKED, persistence=(inf, inf)),
+    "persistence-ratio": _trust(*ATTACKED, "one-class", persistence_ratio_max=1.0),
+    "helpful-peers": _trust(*ATTACKED, "one-class", helpful_cosine=-1.0),
+    "same-loss": _trust(*ATTACKED, same_loss_share=0.0),
+    "proven-peers": _trust(*ATTACKED, proven_from=inf),
+    "new-peer-trials": _trust("new-keys", new_peer_trials=0),
+    "oldest-peers": _trust("new-keys", baseline_peers=256),
+    "few-peers": _trust("four-nodes", peers_min=1),
+    "offer-rate": Heuristic({"exchange.credit.share_max": 1e9}, ["flood"]),
+    "offer-size": Heuristic({"exchange.credit.size_max": inf}, ["flood"]),
+    "backoff": Heuristic({"exchange.deadlines.backoff_first_s": 0.0}, ["flood"]),
+    "slow-peers": Heuristic({"exchange.pace.slow_periods": inf}),
+    "momentum": Heuristic({"exchange.pace.momentum_steps_max": 0}),
+    "alarm": Heuristic({"exchange.density.alarm": 1.0}, ["32-nodes"]),
+    "iid-by-distance": Heuristic({"exchange.density.iid_power": 0}),
+    "iid-by-loss": Heuristic({"exchange.density.learnt_below": 1e-9}),
+    "non-iid-density": Heuristic({"exchange.density.non_iid": 1.0}, ["own-data"]),
+}
+
+
+class Run(NamedTuple):
+    """One simulation. overrides: as JSON."""
+
+    overrides: str
+    scenario: str
+    seed: int
+    steps: int
+    model: str
+
+
+def figures_of(run: Run) -> dict[str, float]:
+    """See `attacks.play`."""
+    overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
+    one, tuning = SCENARIOS[run.scenario], with_overrides(SHIPPED, overrides)
+    swarm = Swarm(one.nodes, run.steps, 0.0, one.step_s, one.new_keys, tuning, one.own, run.model)
+    return play(one.attack, one.bad, one.split, run.seed, swarm)
+
+
+def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float]]:
+    """The figures of each run, on all cores."""
+    lines = keep.read_text().splitlines() if keep and keep.exists() else []
+    found = {Run(*run): figures for run, figures in map(json.loads, lines)}
+    warm_up()  # else each worker would compile
+    with ProcessPoolExecutor(available_cores(), get_context("spawn"), warm_up) as pool:
+        futures = {pool.submit(figures_of, run): run for run in dict.fromkeys(runs) if run not in found}
+        for done, future in enumerate(as_completed(futures), 1):
+            run = futures[future]
+            found[run] = future.result()
+            print(f"{done} of {len(futures)}: {run.scenario}, seed {run.seed}, {run.overrides}", file=sys.stderr)
+            if keep:
+                with keep.open("a") as file:
+                    print(json.dumps([run, found[run]]), file=file)
+    return found
+
+
+def compared(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
+    """pairs: for each seed, the figures with the shipped thresholds and with the others."""
+    points = [100 * (other["accuracy_mean"] - shipped["accuracy_mean"]) for shipped, other in pairs]
+    ratios = [other.get("mb", 0.0) / shipped["mb"] for shipped, other in pairs]
+    return {
+        "shipped_accuracy": statistics.fmean(shipped["accuracy_mean"] for shipped, _ in pairs),
+        "points": statistics.fmean(points),
+        "points_by_seed": points,
+        "bytes_ratio": statistics.fmean(ratios),
+        "is_same": not any(points) and set(ratios) == {1.0},
+    }
+
+
+def line_of(row: Mapping[str, Any]) -> str:
+    seeds = " ".join(f"{each:+.2f}" for each in row["points_by_seed"])
+    change = "=" if row["is_same"] else f"{row['points']:+6.2f} points, {row['bytes_ratio'] - 1:+4.0%} bytes ({seeds})"
+    return f"{row['heuristic']:18} {row['scenario']:11} {row['shipped_accuracy']:.2%}  {change}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--heuristics", nargs="+", choices=HEURISTICS, default=list(HEURISTICS))
+    parser.add_argument("--set", nargs="+", metavar="NAME=VALUE", help="compare these thresholds instead")
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, help="instead of each heuristic's own")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
+    parser.add_argument("--steps", type=int, default=400, help="of each member")
+    parser.add_argument("--model", choices=MODELS, default="mnist-mlp")
+    parser.add_argument("--keep", type=Path, metavar="FILE", help="of finished runs")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    chosen = {name: HEURISTICS[name] for name in options.heuristics}
+    if options.set:
+        try:
+            chosen = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}
+            with_overrides(SHIPPED, chosen["--set"].off)
+        except GossipError as error:
+            parser.error(str(error))
+
+    def pair(name: str, scenario: str, seed: int) -> list[Run]:
+        return [Run(json.dumps(each), scenario, seed, options.steps, options.model) for each in ({}, chosen[name].off)]
+
+    cells = [(name, one) for name in chosen for one in options.scenarios or (*HEALTHY, *chosen[name].scenarios)]
+    found = run_all([run for seed in options.seeds for cell in cells for run in pair(*cell, seed)], options.keep)
+    rows = []
+    for name, scenario in cells:
+        pairs = [[found[run] for run in pair(name, scenario, seed)] for seed in options.seeds]
+        rows.append({"heuristic": name, "scenario": scenario, **compared(pairs)})
+    print(json.dumps({"rows": rows}, indent=2) if options.json else "\n".join(map(line_of, rows)))
+
+
+if __name__ == "__main__":
+    main()
