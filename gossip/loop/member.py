@@ -58,9 +58,8 @@ class LoopMember:
             if before is not None and before.node_key == past.node_key:
                 past = before  # with the notes that belong to the model as it is
             options = replace(options, past=past)
-        self._loop = ExternalTrainer(
-            model, secrets.randbits(63), steps=0 if options.past is None else options.past.steps
-        )
+        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=options.past.steps if options.past else 0)
+        self._loop.policy.restore(options.past.policy if options.past else {})
         self._node = BackgroundNode(self._loop, experiment, options, lock)
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0

@@ -140,6 +140,7 @@ class BackgroundNode:
             experiment=RunFolder(folder).experiment().canonical().decode(),
             steps=self._loop.steps,
             notes=notes,
+            policy=self._loop.policy.state(),
             folder=str(folder.absolute()),
             port=self._port,
         )

@@ -11,6 +11,8 @@ from typing import Any
 import msgspec
 
 from gossip.errors import SpecError
+from gossip.mixing.config import EXTERNAL_TRAINER
+from gossip.mixing.policy import ExchangePolicy
 from gossip.observe import write_atomically
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.util.text import decode
@@ -30,6 +32,7 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
     notes: dict[str, Any]  # from Engine.notes
     folder: str  # of the run
     port: int = 0  # that others dial
+    policy: dict[str, Any] = {}  # from ExchangePolicy.state
 
     def write(self, path: Path) -> None:
         """Raises OSError."""
@@ -47,9 +50,10 @@ def read_saved_member(path: Path) -> SavedMember:
     """Raises SpecError, one sentence."""
     try:
         found = msgspec.json.decode(decode(path.read_bytes()), type=SavedMember)
+        ExchangePolicy(1, EXTERNAL_TRAINER, (), has_own_data=True).restore(found.policy)  # checks its form
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
-    except (ValueError, RecursionError) as error:
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); without it, join with a ticket") from error
     if found.format != FORMAT:
         raise SpecError(f"{path}: of format {found.format}, expected {FORMAT}; use the version of gossip that wrote it")

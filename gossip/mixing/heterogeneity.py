@@ -8,6 +8,7 @@ pulls it back the same way. The distance between models does not tell the two ap
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -76,3 +77,13 @@ class UpdateAlignment:
             self._sums += max(config.cosine_weight, 1 / self._seen) * (np.array(sums) - self._sums)
             if self._seen >= config.latch_from and self.value > config.latch_above:
                 self._non_iid_until = self._seen + config.latch_for
+
+    def state(self) -> dict[str, Any]:
+        """The cosine and its latch as plain JSON, without the mean update."""
+        sums = np.nan_to_num(self._sums, posinf=0.0, neginf=0.0).tolist()
+        return {"sums": sums, "seen": self._seen, "non_iid_until": self._non_iid_until}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from `state`. Raises KeyError, TypeError or ValueError where it is of another form."""
+        self._sums[:] = state["sums"]
+        self._seen, self._non_iid_until = int(state["seen"]), int(state["non_iid_until"])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median_low
+from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -65,6 +67,21 @@ class PeerStats:
         self.share += weight * (len(update.blocks) / len(gradient) - self.share)
         self.uphill.add(effect, squares, config.cosine_weight)
         self.persistence.add(again, both, config.cosine_weight)
+
+    def state(self) -> dict[str, Any]:
+        """As plain JSON, without `direction`. Numbers that are not finite become 0, since JSON has none."""
+        return _finite(msgspec.to_builtins(replace(self, direction=None)))
+
+    @classmethod
+    def restored(cls, state: dict[str, Any]) -> PeerStats:
+        """From `state`. Raises ValueError where it is of another form."""
+        return msgspec.convert(state, cls)
+
+
+def _finite(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _finite(each) for name, each in value.items()}
+    return 0.0 if isinstance(value, float) and not math.isfinite(value) else value
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ cosine for each single peer, and follows that peer less only if it exceeds what 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -134,3 +135,20 @@ class ExchangePolicy(Policy):
         """`DriftCorrection.add_to`; None while drift is not corrected."""
         correction = self._correction  # the trainer's thread may drop it at any time
         return None if correction is None else correction.add_to(change, piece, steps, in_advance)
+
+    # -- What a checkpoint keeps ---------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        """What the policy has concluded, as plain JSON: the record of each peer, and whether data are IID.
+
+        Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again. A
+        drift correction begins anew in any case: the others have dropped theirs when this member left.
+        """
+        return {"trust": self.trust.state()} | ({"alignment": self._alignment.state()} if self._alignment else {})
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`, which is empty up to version 0.3.0. Raises KeyError, TypeError or ValueError."""
+        if "trust" in state:
+            self.trust.restore(state["trust"])
+        if "alignment" in state and self._alignment is not None:
+            self._alignment.restore(state["alignment"])

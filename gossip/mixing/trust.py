@@ -25,6 +25,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -83,6 +84,24 @@ class Trust:
             return True
         # An update goes half of the way to the peer's model, in a share of the blocks.
         return self._harm_of(peer) == 1.0 and 2 * peer.effect > config.report_loss_share * peer.share
+
+    # -- What a checkpoint keeps ---------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        """The record of each peer as plain JSON, oldest first. May be called on any thread."""
+        peers = [[key.hex(), peer.state()] for key, peer in list(self._peers.items())]
+        return {"updates": self._updates, "peers": peers}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from `state`. Raises KeyError, TypeError or ValueError where it is of another form.
+
+        A peer is part of the baseline again from its next update: the length of its last one may be long out of date.
+        """
+        updates = int(state["updates"])
+        peers = {bytes.fromhex(key): PeerStats.restored(peer) for key, peer in state["peers"][:PEERS_MAX]}
+        for peer in peers.values():
+            peer.seen_at = min(peer.seen_at, updates - self._config.baseline_timeout)
+        self._peers, self._updates, self._baseline = peers, updates, PeerBaseline()
 
     # -- Our own steps -------------------------------------------------------------------------------
 

@@ -385,6 +385,7 @@ class Trainer:
             self.optimizer.updates = int(counters.get("updates", counters["steps"]))
             if self._spec.batch == "auto":
                 self.batch = min(self._spec.batch_max, max(1, int(counters.get("batch", self.batch))))
+            self.policy.restore(counters.get("policy", {}))
         except (KeyError, TypeError, ValueError) as error:
             raise DataError(f"the state is of another version ({error!r})") from error
         for name, array in arrays.items():
@@ -400,6 +401,7 @@ class Trainer:
             "batch": self.batch,
             "sampler": self.batches.sampler.state(),
             "mixer": self.replica.mixer.counters(),
+            "policy": self.policy.state(),
             "updates": self.optimizer.updates,
         }
 

@@ -26,6 +26,7 @@ from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import read_saved_member
 from gossip.mixing.mixer import Mixer
+from gossip.mixing.peer_stats import PeerStats
 from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
@@ -120,6 +121,8 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     thread = beside(first, weights[0], 0.0)
     for _ in range(40):
         step(other, weights[1], 2.0)
+    with other._loop.lock:
+        other._loop.policy.trust._peers[b"bad"] = PeerStats(strikes=9)
     saved = other.saved()
     assert saved is not None
     saved.write(tmp_path / "member")
@@ -132,6 +135,7 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     past = read_saved_member(tmp_path / "member")
     back = LoopMember(model(again), options(tmp_path / "b", past=past), 0, "numbers")
     assert back.key == other.key and back._loop.steps >= 40
+    assert back._loop.policy.trust.distrusted == {b"bad"}
     assert back._node._port == other._node._port, "others dial it where it was"
     assert np.abs(again.w - kept).max() < 0.5, "it goes on from its own model"
     for _ in range(600):

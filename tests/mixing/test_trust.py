@@ -186,6 +186,22 @@ def test_the_answer_says_what_was_left_of_an_update() -> None:
     np.testing.assert_allclose(models[0] + models[1], total, atol=1e-5)
 
 
+def test_an_offerer_that_cuts_its_update_changes_the_sum() -> None:
+    """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
+    x = np.random.default_rng(2).normal(size=BLOCKS * BLOCK).astype(np.float32)
+    y, policy = x.copy(), ExchangePolicy(BLOCKS, BUILT_IN_TRAINER, (), has_own_data=False)
+    ours, theirs = Mixer(x, policy=policy), Mixer(y)
+    for peer in HONEST:
+        policy.share_of(update_of(peer, np.full((1, BLOCK), 1e-3, np.float32)))
+    x += np.float32(0.01)
+    x_before, y_before = x.copy(), y.copy()
+    offer = ours.offer(x, 1.0, skip_in_flight=False)
+    ours.apply(x, offer.offered, theirs.respond(y, offer)[0], peer=BAD)
+    cancels, stays = (np.abs(left) < 1e-6 for left in (x - x_before + y - y_before, x - x_before))
+    assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
+    assert ours.statistics().applied_in_part == 1
+
+
 @pytest.mark.parametrize(("way", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["an aim of its own", "unusual data"])
 def test_a_persistent_peer_is_followed_only_if_that_helps(way: float, share: float) -> None:
     """The gradient that we have anyway is too old to tell: here it is noise."""

@@ -1,0 +1,132 @@
+"""The exchange policy as a whole: one for both trainers, and part of a checkpoint."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from gossip.errors import DataError
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.config import BUILT_IN_TRAINER, DriftConfig, OfferConfig, PolicyConfig
+from gossip.mixing.mixer import Mixer
+from gossip.mixing.update import Update
+from gossip.sim.quadratic import Quadratic, quadratic_data
+from gossip.spec.sections import TrainSpec
+from gossip.training.trainer import Trainer, TrainerState
+
+BLOCKS, CLASSES = 8, 4
+DATA = quadratic_data(CLASSES)
+HONEST, BAD = [bytes([number]) * 32 for number in range(5)], b"b" * 32
+
+
+def trainer_of(label: int = 0, policy: PolicyConfig = BUILT_IN_TRAINER, is_own: bool = False, **train: str) -> Trainer:
+    """A node that has the samples of one class."""
+    spec = TrainSpec(batch=8, learning_rate=0.01, warmup=0.0, momentum=0.0, **train)
+    shard, data = np.flatnonzero(DATA.train_labels == label), replace(DATA, is_own=is_own)
+    return Trainer(spec, 1, Quadratic(BLOCKS * BLOCK, CLASSES), data, shard, order_seed=label, policy=policy)
+
+
+def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
+    """Answer an offer that is so far away in every coordinate. Returns the share of the update that stays."""
+    theirs, before = trainer.x + np.float32(distance), trainer.x.copy()
+    mixer = Mixer(theirs)
+    mixer.ranges[:] = trainer.replica.mixer.ranges[:] = 2 * distance
+    trainer.replica.respond(mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
+    return float(np.mean(trainer.x - before)) / (distance / 2)
+
+
+def restarted(trainer: Trainer, change=lambda counters: None, **given: bool) -> Trainer:
+    """A new trainer from this one's checkpoint, whose counters have been JSON."""
+    state, again = trainer.state(), trainer_of(**given)
+    counters = json.loads(json.dumps(state.counters, allow_nan=False))
+    change(counters)
+    again.restore(TrainerState(state.arrays, counters))
+    again.begin(0)
+    return again
+
+
+@pytest.fixture
+def attacked() -> Trainer:
+    """A node that has reverted updates of BAD so often that it reports this peer."""
+    trainer = trainer_of()
+    trainer.step()
+    while not trainer.policy.trust.distrusted:
+        for peer in HONEST:
+            receive(trainer, peer, 1e-3)
+        assert receive(trainer, BAD, 5.0) == pytest.approx(0.0, abs=1e-5)
+    return trainer
+
+
+def test_a_restart_remembers_which_peer_did_harm(attacked: Trainer) -> None:
+    """Otherwise an attacker would get a clean record whenever a spot machine is replaced."""
+    again = restarted(attacked)
+    assert again.policy.trust.distrusted == {BAD}
+    assert receive(again, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "it is still ignored"
+    assert receive(again, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
+
+
+def test_a_checkpoint_of_an_earlier_version_begins_with_a_clean_record(attacked: Trainer) -> None:
+    again = restarted(attacked, lambda counters: counters.pop("policy"))
+    assert not again.policy.trust.distrusted and receive(again, BAD, 1e-3) == pytest.approx(1.0, abs=0.3)
+
+
+def test_a_record_of_another_form_is_refused(attacked: Trainer) -> None:
+    with pytest.raises(DataError, match="another version"):
+        restarted(attacked, lambda counters: counters["policy"]["trust"]["peers"][0][1].update(strikes="many"))
+
+
+def test_a_peer_cannot_keep_a_node_from_writing_checkpoints(attacked: Trainer) -> None:
+    """JSON has no infinity, and the notes of a checkpoint are strict JSON."""
+    levels, by = np.ones((1, BLOCK), np.int8), np.full(1, np.inf, np.float32)
+    attacked.policy.share_of(Update(BAD, np.zeros(1, np.int32), levels, by, np.inf))
+    assert restarted(attacked).policy.trust.distrusted == {BAD}
+
+
+def test_after_a_restart_old_lengths_do_not_cut_the_updates_that_catch_up() -> None:
+    """A member without common samples comes back far behind, and every peer's update is much longer than its last."""
+    trainer = trainer_of(is_own=True)
+    for peer in HONEST:
+        receive(trainer, peer, 1e-3)
+    again = restarted(trainer, is_own=True)
+    assert receive(trainer, HONEST[0], 0.1) < 0.1, "without a restart, a single long update is suspect"
+    assert receive(again, HONEST[0], 0.1) == pytest.approx(1.0, abs=0.3)
+
+
+def test_a_restart_remembers_that_data_are_iid() -> None:
+    """Until that is known a node sends three times the bytes."""
+    trainer = trainer_of(is_own=True)
+    assert trainer.policy.seems_non_iid
+    for number in range(40):
+        levels = np.full((1, BLOCK), (-1) ** number, np.int8)
+        update = Update(HONEST[0], np.zeros(1, np.int32), levels, np.ones(1, np.float32), 1.0)
+        trainer.policy.learn(update, np.zeros(1, np.bool_))
+    assert restarted(trainer, is_own=True).policy.seems_iid
+
+
+def distance_between_members(policy: PolicyConfig) -> float:
+    """Of two nodes with a class each, which exchange every 8 steps."""
+    ours, theirs = trainer_of(0, policy), trainer_of(1, policy)
+    for number in range(60):
+        answer, _ = theirs.replica.respond(ours.replica.offer(number, 1.0, skip_in_flight=True))
+        ours.replica.apply(number, answer)
+        for _ in range(8):
+            ours.step(), theirs.step()
+    return float(np.linalg.norm(ours.x - theirs.x))
+
+
+def test_the_built_in_trainer_corrects_drift_if_its_policy_says_so() -> None:
+    corrected = distance_between_members(PolicyConfig(drift=DriftConfig(enabled=True)))
+    assert corrected < 0.7 * distance_between_members(BUILT_IN_TRAINER)
+
+
+@pytest.mark.parametrize(("by_importance", "block"), [(False, 0), (True, 3)])
+def test_the_built_in_trainer_offers_by_importance_if_its_policy_says_so(by_importance: bool, block: int) -> None:
+    trainer = trainer_of(policy=PolicyConfig(offer=OfferConfig(by_importance=by_importance)), optimizer="adamw")
+    trainer.step()
+    trainer.x[:] = trainer.replica.mixer.ref + np.repeat(np.linspace(1.2, 1.0, BLOCKS, dtype=np.float32), BLOCK)
+    trainer.optimizer.second_moments.squares[3 * BLOCK : 4 * BLOCK] *= 1e4
+    trainer.report(1.0, 0.01, 0.01)
+    assert trainer.replica.offer(1, 1 / BLOCKS, skip_in_flight=True).blocks.tolist() == [block]
