@@ -167,8 +167,8 @@ def node(
     SPEC starts a new swarm, and --join TICKET joins one. The node prints the command that lets another machine join:
     gossip node --join TICKET.
 
-    DATA is a folder of your own pictures, or a table. It stays on this machine, as everybody's does, but for what is
-    shared with --share. `gossip node pictures --classes cat,dog,fox` starts such a swarm, even if you have no foxes,
+    DATA is a folder of your own pictures, or a table. It stays on this machine, except for the samples that you
+    send with --share. `gossip node pictures --classes cat,dog,fox` starts such a swarm, even if you have no foxes,
     and `gossip node --join TICKET my-pictures` joins it.
 
     An interrupted run is resumed where it stopped: the run in --run-dir, or else the newest one in runs/ that belongs

@@ -33,8 +33,9 @@ SAID = {
 def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
     """Check whether members really train.
 
-    NAME or KEY is what `gossip status` shows for a member; without it, all are checked. This machine repeats some of
-    the steps that a member claims, on the same samples, and compares the results.
+    KEY is a member's key, as `gossip status` shows it; NAME is a node of the folder RUN, such as n0. Without either,
+    all members are checked. This machine repeats some of the steps that a member claims, on the same samples, and
+    compares the results.
 
     ok: it has made its steps. BAD: it has not. ?: it is too early to tell. -: it cannot be checked, for example because
     its data are its own. The exit status is 1 if a member is BAD. RUN's folder remembers it, for `gossip thanks`.

@@ -104,7 +104,7 @@ class MainLoop:
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for job_if_due in (self._addresses.job_if_due, self._thanks.look):
+            for job_if_due in (self._addresses.job_if_due, self._thanks.job_if_due):
                 if job := job_if_due(self.engine.node, time.monotonic()):
                     self.workers.on_saver(job)
             each_round()

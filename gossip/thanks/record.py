@@ -83,7 +83,7 @@ class Keeper:
             if before := read_record(self._path):
                 self._before = before.signed()
 
-    def look(self, node: Node, now: float) -> Callable[[], None] | None:
+    def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """A job that writes the file, where that is due. Any thread may run it."""
         if now < self._write_at:
             return None

@@ -269,7 +269,7 @@ def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, address: str, brows
 def dropped(page: Any, picture: Path) -> tuple[str, str]:
     """The first guess for a picture file, and its share."""
     page.wait_for_selector(".pad")
-    page.click("text=Wipe")
+    page.click("text=Clear")
     page.set_input_files("input[type=file]", picture)
     label, share = page.wait_for_selector(".guess").inner_text().split("\n")
     return label, share

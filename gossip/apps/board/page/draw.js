@@ -22,7 +22,7 @@ const Draw = {
     const left = document.createElement("div"), row = document.createElement("div"), wipe = document.createElement("button"), file = document.createElement("input");
     answers.className = rows.className = "charts";
     answers.setAttribute("aria-live", "polite");
-    wipe.textContent = "Wipe";
+    wipe.textContent = "Clear";
     [file.type, file.accept] = ["file", "image/*"];
     file.setAttribute("aria-label", "Open a picture");
     row.className = "row";

@@ -53,7 +53,7 @@ async function ask(path, body) {
     answer = await fetch(path, options);
   } catch {
     connected(false);
-    throw new Error("The board does not answer. It is asked again as soon as it is there.");
+    throw new Error("The board does not answer. The page will reconnect by itself.");
   }
   connected(true);
   if (answer.status === 401 || answer.status === 403) throw new Error(await answer.text());

@@ -2,7 +2,7 @@
 // One run as it happens: its swarm, curves, findings, story, settings and logs.
 
 const STORY = {
-  started: "started", training: "trains", paused: "paused", resumed: "trains again", settling: "averages a last time",
+  started: "started", training: "trains", paused: "paused", resumed: "trains again", settling: "final averaging",
   killed: "was killed", finished: "ended", failed: "failed", command: "owner's command", far_behind: "had fallen behind",
   restored: "came back", member_dead: "found a member dead", partition_suspected: "sees a part of the swarm only",
   checkpoint_failed: "could not save", backup_failed: "could not back up", disk_limit: "has reached its disk limit",
@@ -32,7 +32,7 @@ async function runView(view, given) {
       fact("done", show.share(figures.progress)), fact("samples/s", show.rate(sum("samples_per_s"))),
       fact("sent", show.bytes(sum("bytes_sent"))),
       ahead && ahead.ends_in_s !== null ? fact("until the end", show.time(ahead.ends_in_s)) : "",
-      ahead && ahead.accuracy ? fact("will be its accuracy", `${show.share(ahead.accuracy[0])} to ${show.share(ahead.accuracy[2])}`, "eight of ten runs ended in this range") : "",
+      ahead && ahead.accuracy ? fact("expected final accuracy", `${show.share(ahead.accuracy[0])} to ${show.share(ahead.accuracy[2])}`, "eight of ten runs ended in this range") : "",
       ahead && ahead.sent ? fact("sent by then", show.bytes(ahead.sent)) : "",
       isOver ? "" : fact(`load of ${run.machine.cores} cores`, run.machine.load.toFixed(1), "of the machine where the board runs"),
       isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")));
@@ -81,7 +81,7 @@ async function runView(view, given) {
     const remedy = element("select", {onchange: () => ask("api/mark", {id, if_sick: remedy.value}).catch((error) => { said.textContent = error.message; })},
       [["tell", "tell me"], ["halve", "halve its rate"], ["stop", "stop it"]].map(([value, label]) => element("option", {value, selected: run.marks.if_sick === value}, label)));
     return element("div.row", {},
-      element("button", {onclick: () => tell("pause")}, "Pause"), element("button", {onclick: () => tell("resume")}, "Go on"),
+      element("button", {onclick: () => tell("pause")}, "Pause"), element("button", {onclick: () => tell("resume")}, "Resume"),
       rate, element("button", {onclick: () => rate.value && tell("set lr", rate.value)}, "Set"),
       element("button", {onclick: () => confirm("End this run on all its nodes, for good?") && tell("stop")}, "End the run"),
       element("label", {}, "if training goes wrong ", remedy), said);

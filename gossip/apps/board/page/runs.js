@@ -89,7 +89,7 @@ async function runsView(view, given) {
       columns.map(([name, , text], at) => element(`td${at ? "" : ".name"}${kind(name, at)}`, {},
         name === "id" ? nameOf(run) : name === "state" ? state(run.state) : text(figure(run, name))))));
     refresh(place, !runs.length ? element("p.soft", {}, "No runs here yet. gossip demo makes one.")
-      : !rows.length ? element("p.soft", {}, "No run fits these words.")
+      : !rows.length ? element("p.soft", {}, "No run matches this search.")
         : element("table", {}, element("thead", {}, element("tr", {}, element("th"), heads)), element("tbody", {}, rows)),
     fitting.length > SHOWN_MAX ? element("p.soft", {}, `${fitting.length - SHOWN_MAX} more: search for some of them.`) : "");
   }
