@@ -92,7 +92,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 
 def main_of(command: Callable[[], None]) -> None:
-    """Run a script's command. Errors that the user can mend end it with one line instead of a traceback."""
+    """Run a script's command. Errors that the user can correct end it with one line instead of a traceback."""
     streams.prepare()
     try:
         command()

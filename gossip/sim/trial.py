@@ -229,7 +229,7 @@ class _Trial:
         swarm = self._swarm
         for node in swarm.alive():
             entered, carried = swarm.network.bytes_sent(node.key)
-            require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its line carried {carried:,}")
+            require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its link carried {carried:,}")
             trainer = self._trainers[node.name]
             kept = sum(array.nbytes for array in trainer.state_in_place().arrays.values())
             bound = STATE_BYTES * trainer.x.size + STATE_BYTES_PER_BLOCK * trainer.replica.mixer.n_blocks

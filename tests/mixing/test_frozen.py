@@ -123,7 +123,7 @@ def test_a_peer_that_offers_what_is_frozen_is_refused() -> None:
 
 @pytest.mark.parametrize("knows_start", [True, False])
 def test_a_newcomer_gets_frozen_layers_as_they_are_where_it_knows_them(knows_start: bool) -> None:
-    """A donor sends 8 bits of each number, and no exchange would ever mend a frozen one."""
+    """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
     donor, newcomer = trainer_with("conv"), trainer_with("conv", order_seed=2, knows_start=knows_start)
     newcomer.x[: newcomer.model.dim] = 0.5
     newcomer.replica.begin_loading()

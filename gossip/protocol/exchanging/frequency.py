@@ -172,7 +172,7 @@ def _within_window(
     blocks = min(pace.blocks, figures.window_bytes / OPEN_MAX / figures.whole_bytes)
     often = math.ceil(min(every_by_cpu(figures, blocks, config.cpu_share_by_bytes, config), config.ratio))
     every = pinned or max(_fewest_steps(pace, blocks, figures, config), min(pace.every_steps, often))
-    why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a line that is full"
+    why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
     return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
 
 
