@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -26,11 +25,14 @@ FEW = {"train.samples": 6_000}
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> gossip.Run:
-    return gossip.train(DIGITS, {"train.batch": 64}, nodes=2, folder=tmp_path_factory.mktemp("runs") / "digits")
+    folder = tmp_path_factory.mktemp("runs") / "digits"
+    return gossip.simulate(DIGITS, {"train.batch": 64}, nodes=2, step_s=0.01, together=True, folder=folder)
 
 
-def test_a_run_is_plain_records(run: gossip.Run) -> None:
-    """One line to pandas or matplotlib."""
+@pytest.mark.slow
+def test_a_run_is_plain_records(tmp_path: Path) -> None:
+    """Of real nodes. One line to pandas or matplotlib."""
+    run = gossip.train(DIGITS, {"train.batch": 64}, nodes=2, folder=tmp_path / "digits")
     assert run.accuracy is not None and 0.3 < run.accuracy <= 1
     assert [node["end"] for node in run.nodes] == ["finished"] * 2
     curves = run.curves()
@@ -42,22 +44,14 @@ def test_a_run_is_plain_records(run: gossip.Run) -> None:
     assert gossip.open_run(run.folder).nodes == run.nodes
 
 
-def test_nothing_is_printed_and_no_signal_is_taken(tmp_path: Path) -> None:
+def test_progress_goes_to_the_caller_and_nothing_is_printed(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """A notebook shows what its author asked for; Ctrl-C is the caller's."""
-    code = (
-        "import gossip, signal; from pathlib import Path; before = signal.getsignal(signal.SIGINT)\n"
-        f"run = gossip.simulate({DIGITS!r}, {FEW!r}, nodes=2, folder=Path('run'), on_progress=lambda p: None)\n"
-        "assert signal.getsignal(signal.SIGINT) is before is signal.default_int_handler"
-    )
-    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
-
-
-def test_progress_is_a_line_for_a_person(tmp_path: Path) -> None:
     seen: list[gossip.Progress] = []
+    handler = signal.getsignal(signal.SIGINT)
     gossip.simulate(DIGITS, FEW, nodes=2, step_s=0.05, folder=tmp_path / "run", on_progress=seen.append)
     assert seen and all(0 <= progress.share <= 1 for progress in seen)
     assert "nodes training" in str(seen[-1])
+    assert capfd.readouterr() == ("", "") and signal.getsignal(signal.SIGINT) is handler
 
 
 def test_a_model_reads_arrays_and_files(run: gossip.Run) -> None:

@@ -95,11 +95,11 @@ def test_the_accuracy_of_a_node_that_has_ended(tmp_path: Path, end: dict[str, An
 
 def test_a_loop_whose_user_tells_no_accuracy_has_no_curve_of_it(tmp_path: Path) -> None:
     """It was one of -100 %."""
-    look = {"accuracy": -1.0, "looked_at": 0, "swarm_samples": 9, "bytes_sent": 0}
+    evaluation = {"accuracy": -1.0, "looked_at": 0, "swarm_samples": 9, "bytes_sent": 0}
     run = write(
         tmp_path,
         event(1, "training"),
-        event(2, "evaluated", **look),
+        event(2, "evaluated", **evaluation),
         event(3, "finished", outcome="finished", accuracy=None),
     )
     assert gossip.Run(run.path, {}).curves() == gossip.Run(run.path, {}).moments() == []
@@ -150,7 +150,7 @@ def test_a_full_log_that_was_just_replaced_hides_nothing(tmp_path: Path) -> None
     assert NodeFolder(run.path.parent).look()["step"] == report_past(run)["nodes"][0]["step"] == 20
 
 
-def test_the_owners_word_outlasts_a_long_story(tmp_path: Path) -> None:
+def test_the_owners_command_outlasts_a_long_log(tmp_path: Path) -> None:
     """The watch halves the rate that the owner has set, and asks here which one that is."""
     deaths = [event(number, "member_dead") for number in range(2, 4 * MOMENTS_MAX)]
     run = write(tmp_path, event(1, "command", name="set lr", value="0.01"), event(1, "finding"), *deaths)

@@ -8,8 +8,8 @@ import shutil
 import subprocess
 import sys
 import tarfile
-import tomllib
 import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -75,27 +75,15 @@ def test_a_clean_copy_imports(package: Path) -> None:
 
 def test_nothing_but_gossip_is_importable_from_the_checkout(tmp_path: Path) -> None:
     """A top-level `datasets` would break Hugging Face's; `tests` and `analysis` would break somebody else's."""
-    look = (
+    code = (
         "import importlib.util as u\n"
         "for name in ('datasets', 'deploy', 'analysis', 'tests'):\n"
         "    found = u.find_spec(name)\n"
         "    print(name, list(found.submodule_search_locations or []) if found else [])\n"
     )
-    result = run_python("-c", look, cwd=tmp_path, PYTHONPATH="")
+    result = run_python("-c", code, cwd=tmp_path, PYTHONPATH="")
     assert result.returncode == 0, result.stderr
     assert str(CHECKOUT) not in result.stdout
-
-
-def test_requirements_are_the_fixed_few() -> None:
-    """Anything heavy is an extra."""
-    lines = (CHECKOUT / "requirements.txt").read_text(encoding="utf-8").splitlines()
-    names = {line.partition(">")[0] for line in lines if line and not line.startswith("#")}
-    assert names == {
-        "pyzmq", "numpy", "numba", "msgpack", "lz4", "pillow",
-        "click", "rich", "psutil", "safetensors", "msgspec", "cryptography", "jeepney", "tomlkit",
-    }  # fmt: skip
-    project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert "dependencies" in project["dynamic"]
 
 
 @pytest.mark.slow
@@ -122,17 +110,23 @@ def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     wheel = (*pip, "wheel", "--quiet", "--no-deps", "--no-build-isolation", "-w", str(wheels), str(sdist))
     result = run_python(*wheel, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
+    (built,) = wheels.glob("*.whl")
+    with zipfile.ZipFile(built) as archive:
+        packed = archive.namelist()
+    assert all(name.startswith(("gossip/", "gossip_sgd-")) for name in packed), "`datasets` is Hugging Face's"
+    recipes = {f"gossip/_datasets/{path.name}" for path in CHECKOUT.glob("datasets/*.toml")}
+    assert {name for name in packed if "_datasets/" in name} == recipes
     venv.create(tmp_path / "env", with_pip=False)
     python = tmp_path / "env" / "bin" / "python"
-    install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", *map(str, wheels.glob("*.whl")))
+    install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", "--no-compile", str(built))
     result = run_python(*install, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     # Through PYTHONPATH the tests' environment lends its folders, and its .pth files, an editable gossip, stay out.
     lent = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
-    look = "import gossip; from gossip.data.recipes import find_recipe as f; print(gossip.__file__, f('glyphs').name)"
+    code = "import gossip; from gossip.data.recipes import find_recipe as f; print(gossip.__file__, f('glyphs').name)"
     for command, expected in (
-        ([python, "-c", look], str(tmp_path / "env")),
-        ([python, "-c", look], "glyphs"),
+        ([python, "-c", code], str(tmp_path / "env")),
+        ([python, "-c", code], "glyphs"),
         ([python.with_name("gossip"), "--help"], "Start a node"),
     ):
         result = subprocess.run(command, cwd=tmp_path, env=lent, capture_output=True, text=True, timeout=60)

@@ -185,7 +185,7 @@ def test_partners_have_each_other(nodes: int) -> None:
 
 
 def test_who_waits_and_who_does_not(digits: Task) -> None:
-    """On a slow line pairs exchange less often, while a ring makes all nodes wait."""
+    """On a slow link pairs exchange less often, while a ring makes all nodes wait."""
     slow = replace(FAST, upload_bytes_per_s=1e6)
     alone, pairs, ring = (
         run(method, digits, nodes=3, steps=20, conditions=slow).seconds

@@ -22,8 +22,10 @@ SCRIPTS = (
 )
 # Runs each script that is named, with --help, in a copy of a process that has imported what takes long.
 HELP = """
-import os, runpy, sys
+import contextlib, os, runpy, sys
 import gossip, gossip.sim.simulation, gossip.deploy.local, gossip.ui.console
+with contextlib.suppress(ImportError):
+    import torch
 for script in sys.argv[1:]:
     sys.stdout.flush()
     if os.fork() == 0:
@@ -36,6 +38,7 @@ for script in sys.argv[1:]:
 KEYS = {"model", "batch", "threads", "ratio", "samples_per_s", "gflops", "peak_gflops", "gradient_error"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["trainer.py", "learning.py", "live.py"])
 def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
     """PyTorch is no requirement, so many users will not have it."""
@@ -46,6 +49,7 @@ def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
     assert result.stderr.splitlines() == ["this compares with PyTorch, which is not installed: pip install torch"]
 
 
+@pytest.mark.slow
 def test_every_script_still_finds_what_it_imports(tmp_path: Path) -> None:
     """From any folder. Nothing else notices when a name it uses moves."""
     has_torch = importlib.util.find_spec("torch") is not None

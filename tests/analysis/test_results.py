@@ -47,7 +47,7 @@ def test_an_idea_moves_two_nodes_towards_each_other(name: str, task: Task) -> No
     assert np.linalg.norm(i.x - j.x) < 0.9 * apart
 
 
-def test_the_kept_rows_are_a_table_with_the_dearest_first() -> None:
+def test_the_kept_rows_are_a_table_with_the_most_expensive_first() -> None:
     """All-reduce sends most. For the others the table says how many times less they sent."""
     (rows,) = frontier.worlds(frontier.read_rows([KEPT / "dirichlet.json"])).values()
     first, *others = frontier.lines(rows)

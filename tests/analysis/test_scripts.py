@@ -1,4 +1,4 @@
-"""The scripts that look at runs, with events that can be added up by hand, or with a simulated run."""
+"""The scripts that analyse runs, with events that can be added up by hand, or with a simulated run."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def event(t: float, node: str, name: str, **fields: Any) -> dict[str, Any]:
     return {"t": 100.0 + t, "node": node, "event": name, **fields}
 
 
-def look(t: float, node: str, accuracy: float, sent: int) -> dict[str, Any]:
+def evaluation(t: float, node: str, accuracy: float, sent: int) -> dict[str, Any]:
     return event(t, node, "evaluated", accuracy=accuracy, bytes_sent=sent, samples=int(1000 * t))
 
 
@@ -83,12 +83,12 @@ def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
     """There is a moment each time all living nodes have been evaluated anew."""
     story = [
         event(0, "a", "training"),
-        look(1, "a", 0.5, 10),
-        look(2, "a", 0.6, 20),
-        look(2, "b", 0.2, 5),
-        look(3, "a", 0.7, 30),
+        evaluation(1, "a", 0.5, 10),
+        evaluation(2, "a", 0.6, 20),
+        evaluation(2, "b", 0.2, 5),
+        evaluation(3, "a", 0.7, 30),
         event(3, "b", "killed"),
-        look(4, "a", 0.8, 40),
+        evaluation(4, "a", 0.8, 40),
         event(5, "a", "finished", outcome="finished", accuracy=0.75, bytes_sent=50, samples=5000),
     ]
     assert moments_of(story) == [
@@ -151,21 +151,21 @@ def test_a_stopped_run_ends_where_it_was_judged_and_its_night_off_is_no_training
     ends = {"outcome": "left", "looked_at": 10_000}
     story = [
         event(0, "a", "training"),
-        look(1, "a", 0.5, 10),
+        evaluation(1, "a", 0.5, 10),
         event(2, "a", "finished", accuracy=0.55, **ends),
         event(1002, "a", "training"),
-        look(1004, "a", 0.7, 30),
+        evaluation(1004, "a", 0.7, 30),
         event(1005, "a", "finished", accuracy=0.75, **ends),
     ]
     found = [(moment.seconds, moment.accuracy_mean) for moment in moments_of(story)]
     assert found == [(1, 0.5), (4, 0.7), (5, 0.75)]
     crash = [
         event(0, "a", "training"),
-        look(1, "a", 0.5, 10),
+        evaluation(1, "a", 0.5, 10),
         event(1001, "a", "started"),
         event(1002, "a", "training"),
     ]
-    assert [moment.seconds for moment in moments_of([*crash, look(1004, "a", 0.6, 20)])] == [1, 3]
+    assert [moment.seconds for moment in moments_of([*crash, evaluation(1004, "a", 0.6, 20)])] == [1, 3]
 
 
 def test_runs_of_one_name_go_by_their_paths(run: lab.Run, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from gossip.data.sources.quick_table import read_columns
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.text_table import read_rows
 
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("quick table")]  # its kernels take seconds to compile
 RNG = np.random.RandomState(1)
 ROWS = 60
 COLUMNS: dict[str, list[str]] = {

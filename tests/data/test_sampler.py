@@ -49,7 +49,7 @@ def test_batches_are_one_array_reused() -> None:
 
 
 def test_a_shard_that_has_shrunk_begins_its_next_epoch() -> None:
-    """Members' own pictures change between two starts of a node; its training goes on."""
+    """Members' own pictures change between two starts of a node; it goes on training."""
     sampler = Sampler(np.arange(10), 4, 1)
     sampler.restore({"epoch": 2, "position": 11})
     assert len(sampler.next_batch()) == 4

@@ -235,7 +235,7 @@ def test_too_few_pictures_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         load_dataset(recipe, str(tmp_path / "files"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.skipif(not FOLDER.is_dir(), reason="set GOSSIP_DATA to a folder that holds cifar10-jpg/")
 def test_cifar_has_as_many_of_each_and_the_mean_its_recipe_says() -> None:
     """50,000 and 10,000 in ten classes; read through the user's cache, since decoding takes its time."""

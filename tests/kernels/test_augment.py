@@ -7,7 +7,7 @@ import pytest
 
 from gossip.kernels.augment import augment, draw_of
 
-BORDER = np.array([7, 120, 250], np.uint8)
+BORDER = np.array([7, 120, 250], np.uint16)  # the types are the trainer's, or the kernel would be compiled again
 KEY = np.uint64(0xC0FFEE)
 
 
@@ -60,6 +60,7 @@ def test_all_shifts_are_as_likely_and_so_are_both_sides() -> None:
     assert abs(chi_squared - 161) < 5 * np.sqrt(2 * 161)
     image = np.zeros((1, *shape), np.uint8)
     image[0, 4, 4] = 255  # a dot in the middle goes everywhere
+    image.flags.writeable = False
     seen = [play(image, np.zeros(32, np.int64), True, margin, step)[..., 0] == 255 for step in range(60)]
     assert np.concatenate(seen).any(0).all()
 

@@ -26,6 +26,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, temporary: Path) -> None:
     """Every command ended in Numba's "no locator available". Files stand where folders could be made, even by root."""
     shutil.copytree(Path(gossip.__file__).parent, tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))

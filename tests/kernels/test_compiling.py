@@ -104,6 +104,7 @@ assert twice(segments, numbers) == 10
 """
 
 
+@pytest.mark.slow
 def test_a_loaded_kernel_can_still_be_built_into_another() -> None:
     """A node only loads kernels: what Numba needs to compile came with them, and took 26 MB in each node."""
     warm_up()

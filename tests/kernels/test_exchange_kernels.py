@@ -69,7 +69,7 @@ def twin_reading(y: np.ndarray, codes: np.ndarray, symbols: np.ndarray, bits: in
     return k, np.clip(np.floor(k - places + 0.5), -most, most)
 
 
-def moves_of(levels: np.ndarray, codes: np.ndarray, bits: int) -> np.ndarray:
+def updates_of(levels: np.ndarray, codes: np.ndarray, bits: int) -> np.ndarray:
     """float32[n, BLOCK]: half steps, in the arithmetic both sides share."""
     return levels.reshape(-1, BLOCK).astype(np.float32) * (steps_of(codes, bits) / 2).astype(np.float32)
 
@@ -120,7 +120,7 @@ def test_an_answer_moves_the_responder_by_exactly_what_it_says(seed: int, bits: 
     assert np.array_equal(failed, was_misread | too_wide), "every wrong reading is caught, no right one is lost"
     expected[failed] = 0
     assert np.array_equal(levels.reshape(-1, BLOCK), expected)
-    assert np.array_equal(y.reshape(-1, BLOCK), before.reshape(-1, BLOCK) + moves_of(levels, codes, bits))
+    assert np.array_equal(y.reshape(-1, BLOCK), before.reshape(-1, BLOCK) + updates_of(levels, codes, bits))
     assert np.array_equal(ref, np.where(np.repeat(failed, BLOCK), before, y))
     assert sums[:2] == (failed.sum(), too_wide.sum())
     assert np.array_equal(answer_codes, [ranges.range_code(size) for size in own])
@@ -144,7 +144,7 @@ def test_whoever_offered_takes_back_what_the_other_added(seed: int, bits: int) -
     exchange.apply(x, ref, own.copy(), 1.0, bits, blocks, codes, levels, answer_codes, failed)
 
     moved = np.zeros((6, BLOCK), np.float32)
-    moved[blocks] = moves_of(levels, codes, bits)
+    moved[blocks] = updates_of(levels, codes, bits)
     assert np.array_equal(x, x_before - moved.ravel())
     assert np.array_equal(ref, x)
     rounding = np.spacing(np.maximum(np.abs(x), np.abs(y))) + np.spacing(np.abs(x_before))
@@ -176,7 +176,8 @@ def test_nobody_can_push_us_further_than_half_the_range(seed: int, bits: int) ->
     codes = np.array([ranges.range_code(size) for size in own], np.uint8)
     symbols = rng.integers(0, 2**bits, y.size).astype(np.uint8)
     k, _ = twin_reading(y, codes, symbols, bits)
-    levels, _, failed, _ = answer(y, y.copy(), own, 1.0, blocks, codes, twin_check(k >> bits), symbols, bits)
+    checks = twin_check(k >> bits).astype(np.uint16)
+    levels, _, failed, _ = answer(y, y.copy(), own, 1.0, blocks, codes, checks, symbols, bits)
     assert not failed.any(), "the liar knew our values and made the checks fit"
     assert np.abs(levels).max() == 2 ** (bits - 1) - 1
     rounding = 2 * np.spacing(np.maximum(np.abs(before), np.abs(y))).reshape(-1, BLOCK)

@@ -12,6 +12,7 @@ import pytest
 HERE = Path(__file__).parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["end", "begin"])
 def test_nothing_beside_an_array_is_touched(side: str) -> None:
     """Every array of a step ends (begins) at a page that nobody may touch, and all that is not data is NaN."""

@@ -88,19 +88,25 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     return dict(np.load(result))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_other_cpus_find_the_same(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("cpu", "its_tile"),
+    [
+        pytest.param("haswell", [6, 1, True], marks=pytest.mark.slow, id="haswell"),
+        pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
+    ],
+)
+def test_other_cpus_find_the_same(cpu: str, its_tile: list[int], tmp_path: Path) -> None:
     """Two nodes of a swarm need not have the same CPU, but what they train should not depend on it.
 
     To the last bit where both multiply and add at once; without that within rounding.
     """
     if "avx2" not in target.assembly(target._PROBE) and not target.HAS_FMA:
         pytest.skip("needs an x86-64 with AVX2")
-    first, old = (run_on(cpu, tmp_path) for cpu in ("haswell", "x86-64"))
-    assert (first.pop("tile").tolist(), old.pop("tile").tolist()) == ([6, 1, True], [2, 1, False])
-    here = run_on("", tmp_path)
-    here.pop("tile")
-    for chain, x in here.items():
-        assert np.array_equal(x, first[chain]), chain
-        np.testing.assert_allclose(x, old[chain], rtol=1e-3, atol=1e-4, err_msg=chain)
+    there, here = run_on(cpu, tmp_path), run_on("", tmp_path)
+    assert there.pop("tile").tolist() == its_tile
+    for chain, x in there.items():
+        if cpu == "haswell":
+            assert np.array_equal(here[chain], x), chain
+        else:
+            np.testing.assert_allclose(here[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)

@@ -26,7 +26,7 @@ def test_any_size_of_image(size: tuple[int, int], padding: str, m: int) -> None:
     layers = resolve_layers(texts, (*size, 2), 5)
     model = build_model(layers, [0.5] * 2, [0.3] * 2, winograd=m)
     assert model._table["winograd"].tolist() == [0, m, 0]
-    images, labels = some_samples(sum(size), (*size, 2), 5, 37)
+    images, labels = some_samples(sum(size), (*size, 2), 5, 19)
     assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, f"{texts} on {size}", TOLERANCE[m])
 
 
@@ -41,7 +41,7 @@ def test_kernels_of_five_by_five(size: tuple[int, int], padding: str) -> None:
     assert not build_model(layers, [0.5] * 2, [0.3] * 2, winograd=2)._table["winograd"].any()
     model = build_model(layers, [0.5] * 2, [0.3] * 2)
     assert model._table["winograd"].tolist() == [0, 2, 0]
-    images, labels = some_samples(sum(size), (*size, 2), 5, 37)
+    images, labels = some_samples(sum(size), (*size, 2), 5, 19)
     assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, f"{size}{padding}", 2e-5)
 
 

@@ -45,6 +45,7 @@ TRANSFORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_a_transform_is_its_matrix_on_both_sides(name: str) -> None:
     """What lies outside of the rows and columns given counts as 0, and is not read: here it is NaN."""

@@ -88,15 +88,17 @@ def is_whole(layer: str, frozen: tuple[str, ...]) -> bool:
     return all(name in frozen for name in model_with().layout if name.startswith(layer))
 
 
-@pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("patterns", [["batchnorm"], ["*.mean", "*.variance"], ["batchnorm", "4.*"]], ids=str)
-def test_a_frozen_normalisation_is_a_constant_factor(patterns: list[str], threads: int) -> None:
+def test_a_frozen_normalisation_is_a_constant_factor(patterns: list[str]) -> None:
     """It uses what it came with, in training too; the loss and its gradients are those of an evaluation, in float64."""
-    model = model_with(*patterns, threads=threads)
+    model = model_with(*patterns, threads=1)
     x, gradient = start_of(model), np.zeros(model.dim, np.float32)
     seen = (IMAGES / 255 - [0.4, 0.5]) / [0.5, 1]
     loss = model.loss_and_grad(x, IMAGES, LABELS, gradient)
     assert loss == pytest.approx(exact_loss(x.astype(np.float64), seen), rel=1e-5)
+    of_two = np.zeros_like(gradient)
+    assert model_with(*patterns, threads=2).loss_and_grad(x, IMAGES, LABELS, of_two) == pytest.approx(loss, rel=1e-5)
+    assert np.linalg.norm(of_two - gradient) <= 1e-5 * np.linalg.norm(gradient), "two threads find the same"
     rng = np.random.default_rng(4)
     learnt = [slot for name, slot in model.layout.items() if name not in frozen_parameters(LAYERS, patterns)]
     for slot in learnt:

@@ -141,6 +141,7 @@ def test_without_onnx_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, t
         to_onnx(random_model(("dense classes",), (2, 2, 1), 2))
 
 
+@pytest.mark.slow
 def test_nobody_else_needs_onnx() -> None:
     """The command line, and every way to use a model, load without it."""
     code = "import sys, gossip.cli, gossip.commands.evaluate, gossip.models.onnx; sys.exit('onnx' in sys.modules)"

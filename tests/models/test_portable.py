@@ -185,6 +185,7 @@ def is_harmless(path: Path, data: bytes) -> bool:
     return found.x.tobytes() == X.tobytes() and (found.layers, found.classes) == (LAYERS, CLASSES)
 
 
+@pytest.mark.slow
 def test_no_single_byte_makes_it_another_model(tmp_path: Path) -> None:
     """Each byte of the file with its lowest, its highest, or all bits turned; and cut behind every byte."""
     path = tmp_path / "model"

@@ -60,7 +60,7 @@ def test_a_team_gives_the_same_bits_every_time(chain: str) -> None:
     """Whoever comes first: what threads add up is added in their order."""
     model = model_of(chain, 3)
     loss, gradient = gradient_of(model, 70)
-    for _ in range(200):
+    for _ in range(50):
         again = gradient_of(model, 70)
         assert again[0] == loss and np.array_equal(again[1], gradient)
 

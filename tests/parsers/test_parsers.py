@@ -9,18 +9,13 @@ from parser_table import PARSERS
 from trials import failures
 
 TABLE = Path(__file__).with_name("parser_table.py")
-SEED = 1
+SEED = 2
 
 
-def test_damage_ends_in_a_clear_error() -> None:
-    """A few cases for each parser, in one process."""
-    found = failures(TABLE, list(PARSERS), SEED, 8)
-    assert not found, "\n".join(found)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(4))
-def test_much_damage_ends_in_a_clear_error(part: int) -> None:
-    """Of each parser in turn. To start a process for each would take longer than all of their cases."""
-    found = failures(TABLE, list(PARSERS)[part::4], SEED + 1, 400)
+@pytest.mark.parametrize(
+    "count", [pytest.param(100, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)]
+)
+def test_damage_ends_in_a_clear_error(count: int) -> None:
+    """`count` cases for each parser, all in one process: to start one for each would take longer than the cases."""
+    found = failures(TABLE, list(PARSERS), SEED, count)
     assert not found, "\n".join(found)

@@ -109,7 +109,7 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
     asked: list[float] = []
 
     def asked_at() -> float | None:
-        """Nobody asks at the first look, somebody at the second: a while ago already."""
+        """Nobody asks at the first poll, somebody at the second: a while ago already."""
         asked.append(time.monotonic() - HURRY_S)
         return asked[1] if len(asked) > 1 else None
 
@@ -127,7 +127,7 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
     ],
 )
 def test_a_command_that_fails_says_why(tmp_path: Path, target: str, why: str) -> None:
-    """Its last word on standard error; the next one is tried all the same."""
+    """Its last line on standard error; the next one is tried all the same."""
     bench = Bench(tmp_path, target)
     assert why in bench.copied(1, 0.0)
     assert why in bench.copied(2, EVERY_S)

@@ -483,12 +483,13 @@ def kill_often(folder: Path, kills: int, seed: int, side_by_side: int = 8) -> No
     assert half_done > kills // 10, "hardly any of them was killed while it wrote: this proves nothing"
 
 
+@pytest.mark.slow
 def test_a_process_killed_while_it_saves_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     """The old file or the new one, whatever the moment."""
     kill_often(tmp_path, kills=16, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_many_kills_corrupt_nothing(tmp_path: Path) -> None:
     kill_often(tmp_path, kills=160, seed=2)
 

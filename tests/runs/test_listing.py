@@ -138,7 +138,7 @@ def test_a_queued_training_is_one_run(tmp_path: Path) -> None:
     assert (row["id"], row["command"], row["state"], row["tags"]) == ("x", notes["command"], "running", ["best"])
     assert (listing.shown_as("gossip"), listing.job_of("x"), listing.row("x")["state"]) == ("x", "gossip", "running")
     write(job, job=notes, result={"outcome": "failed", "why": "cancelled"})
-    assert listing.rows()[0]["state"] == "cancelled", "the run itself had no last word"
+    assert listing.rows()[0]["state"] == "cancelled", "the run itself wrote no result"
     write(runs / "x", nodes=[{"end": "failed"}])
     assert listing.rows()[0]["state"] == "cancelled", "its nodes failed because of that"
     write(runs / "x", result={"outcome": "finished"})

@@ -14,10 +14,10 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import PIECE_BYTES
 from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.network import NetworkModel
-from gossip.sim.swarm import SimNode, SimSwarm
+from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 COUNT, HELD_OUT, SIZE = 40, 8, 300_000  # chunks; the last ones are held out
-LINE_BYTES_PER_S = 1_250_000  # 10 mbit/s
+LINK_BYTES_PER_S = 1_250_000  # 10 mbit/s
 
 
 class Origin:
@@ -53,7 +53,7 @@ class Chunks(IdleWorkers):
             case chunks.DownloadChunk(chunk):
                 self._origin.sent[chunk] += self._origin.is_up
                 why = "" if self._origin.is_up else "connection refused"
-                self._soon(3 * SIZE / LINE_BYTES_PER_S, chunks.ChunkChecked(chunk, why))
+                self._soon(3 * SIZE / LINK_BYTES_PER_S, chunks.ChunkChecked(chunk, why))
             case _:
                 super().submit(effect)
 
@@ -65,7 +65,8 @@ class Scene:
     """A swarm whose data is at an origin."""
 
     def __init__(self, *, are_divided: bool, seed: int = 3, has_urls: bool = True) -> None:
-        self.swarm = SimSwarm(seed, network=NetworkModel(delay_s=0.02, upload_bytes_per_s=LINE_BYTES_PER_S))
+        network = NetworkModel(delay_s=0.02, upload_bytes_per_s=LINK_BYTES_PER_S)
+        self.swarm = SimSwarm(seed, SwarmSettings(every_steps=100), network)
         self.origin = Origin()
         self.workers: dict[str, Chunks] = {}
         self._are_divided, self._has_urls = are_divided, has_urls

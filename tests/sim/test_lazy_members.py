@@ -103,7 +103,7 @@ def story(verdicts: list[Verdict]) -> str:
 
 @pytest.mark.slow
 def test_whoever_does_not_work_is_named_within_20_audits() -> None:
-    """Also one that works whenever it has just been audited. Three honest members of unlike speed are not named."""
+    """Also one that works whenever it has just been audited. Three honest members of different speeds are not named."""
     swarm = AuditedSwarm()
     for name, step_s in {"slow": 0.02, "usual": 0.01, "fast": 0.005}.items():
         swarm.add(name, step_s=step_s)
@@ -120,7 +120,7 @@ def test_whoever_does_not_work_is_named_within_20_audits() -> None:
 @pytest.mark.slow
 def test_random_weights_are_named() -> None:
     """They are trained for a few steps between two exchanges, so each step is an honest one."""
-    swarm = AuditedSwarm()
+    swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
     for name in ("a", "b", "c", "d", "e", "bad"):
         swarm.add(name)
     replica = swarm.trainers["bad"].replica
@@ -133,7 +133,7 @@ def test_random_weights_are_named() -> None:
 
 
 HONEST = {
-    "unlike data": {"data": 'partition = "classes(4)"'},
+    "non-IID data": {"data": 'partition = "classes(4)"'},
     "close to diverging": {"learning_rate": 0.3},
     "any batch": {"batch": "auto"},
     "large batches": {"batch": 256, "samples": 1_500_000},
@@ -142,10 +142,12 @@ HONEST = {
     "batch normalisation": {"layers": ["conv 8 3x3", "batchnorm", "relu", "maxpool 2", "dense classes"]},
     "three bits": {"exchange": 'method = "3-bit"'},
 }
+IN_CI = ("non-IID data", "close to diverging")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", HONEST)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST]
+)
 def test_no_honest_member_is_ever_named(kind: str) -> None:
     """Whatever it trains with; and its gradient agrees with ours but for rounding."""
     train = {"samples": 200_000, "learning_rate": 0.1} | HONEST[kind]

@@ -130,7 +130,7 @@ def test_both_ledgers_enter_what_travelled(town: Town) -> None:
     assert town.ledgers[B].totals()["received"]["exchange"].bytes == size
 
 
-def test_a_line_is_shared_by_its_links_and_each_of_them_keeps_its_order() -> None:
+def test_an_uplink_is_shared_by_its_connections_and_each_of_them_keeps_its_order() -> None:
     """A ping to one peer does not wait for the megabytes another one is sent, and megabytes take their time."""
     town = Town(NetworkModel(delay_s=0.01, jitter_s=0.0, upload_bytes_per_s=100_000))
     town.link(A, B)

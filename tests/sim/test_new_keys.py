@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 
+import pytest
+
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.lifecycle import OLD_TICKET
 from gossip.protocol.run_state.commands import BANNED
@@ -109,6 +111,7 @@ def test_two_of_which_one_was_away_find_each_other_whoever_dials() -> None:
     assert swarm.run(60, lambda: all_have(swarm, key) and swarm.views_agree())
 
 
+@pytest.mark.slow
 def test_whoever_joined_the_other_half_of_a_split_with_an_old_ticket_is_sent_away() -> None:
     """There nobody knew of the ban. The members of both halves come together again with one key."""
     swarm = swarm_of(6)

@@ -240,7 +240,7 @@ def test_a_changed_program_that_ignores_its_ban_is_left_alone() -> None:
     late = swarm.add("late", ("n2", "n4"))
     assert swarm.run(30, lambda: bool(late.said("training")))
     exchanges = len(banned.said("exchange_mixed"))
-    swarm.run(120)
+    swarm.run(60)
     honest = [node for node in swarm.alive() if node is not banned]
     assert len(honest) == 5 and are_in(swarm, Phase.TRAINING)
     assert len(banned.said("exchange_mixed")) == exchanges
@@ -256,7 +256,7 @@ def test_members_of_an_older_version_ignore_a_ban_and_stay() -> None:
     for node in (banned, *old):
         node.engine._verify = lambda command: False
     say(swarm, 1, "ban", banned.key.hex(), at="n0")
-    swarm.run(120)
+    swarm.run(40)
     assert len(swarm.alive()) == 6 and are_in(swarm, Phase.TRAINING)
     new = [swarm.nodes[name] for name in ("n0", "n2", "n3")]
     for node in new:

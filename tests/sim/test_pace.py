@@ -47,7 +47,7 @@ def sent_each_second(swarm: SimSwarm, seconds: int) -> dict[str, list[int]]:
     ],
 )
 def test_a_cap_is_kept_and_used_over_any_ten_seconds(count: int, delay_s: float, step_s: float) -> None:
-    """Somebody's line is shared with a household: not above 105 % of what was promised, and not below 95 %."""
+    """Somebody's link is shared with a household: not above 105 % of what was promised, and not below 95 %."""
     swarm = swarm_of([Timing(step_s, **MLP)] * count, NetworkModel(delay_s, delay_s / 2), CAP)
     swarm.run(5)
     for name, sent in sent_each_second(swarm, 25).items():
@@ -55,21 +55,21 @@ def test_a_cap_is_kept_and_used_over_any_ten_seconds(count: int, delay_s: float,
         assert 0.95 <= min(shares) <= max(shares) <= 1.05, (name, min(shares), max(shares))
 
 
-def left_the_line(swarm: SimSwarm) -> dict[str, float]:
-    """Bytes each node's line has let through so far."""
+def left_the_link(swarm: SimSwarm) -> dict[str, float]:
+    """Bytes each node's link has let through so far."""
     return {node.name: node.ledger.total_bytes("sent") - swarm.network.queued_bytes(node.key) for node in swarm.alive()}
 
 
 @dataclass(frozen=True)
-class Lines:
-    """What lines that nobody told us of had to carry, from 20 s after the start on."""
+class Links:
+    """What links that nobody told us of had to carry, from 20 s after the start on."""
 
-    uses: dict[str, list[float]]  # of each node's line, in every 10 s
-    queues_s: dict[str, list[float]]  # looked at 10 times a second
+    uses: dict[str, list[float]]  # of each node's link, in every 10 s
+    queues_s: dict[str, list[float]]  # sampled 10 times a second
     suspected: int
 
 
-def play_lines(rates: list[float], delay_s: float, step_s: float, seconds: int = 25) -> Lines:
+def play_links(rates: list[float], delay_s: float, step_s: float, seconds: int = 25) -> Links:
     swarm = SimSwarm(7, FREE, NetworkModel(delay_s, delay_s / 4))
     for number, rate in enumerate(rates):
         node = swarm.add(f"n{number}", ("n0",) if number else (), pace=Timing(step_s, **MLP))
@@ -77,13 +77,13 @@ def play_lines(rates: list[float], delay_s: float, step_s: float, seconds: int =
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     swarm.run(20)
     before = sum(len(node.said("member_suspect")) for node in swarm.alive())  # while all of them begin at once
-    let_through, queues = [left_the_line(swarm)], {node.name: [] for node in swarm.alive()}
+    let_through, queues = [left_the_link(swarm)], {node.name: [] for node in swarm.alive()}
     for _ in range(seconds):
         for _ in range(10):
             swarm.run(0.1)
             for node in swarm.alive():
                 queues[node.name].append(swarm.network.queued_bytes(node.key) / rates[int(node.name[1:])])
-        let_through.append(left_the_line(swarm))
+        let_through.append(left_the_link(swarm))
     uses = {
         f"n{number}": [
             (later[f"n{number}"] - earlier[f"n{number}"]) / 10 / rate
@@ -98,7 +98,7 @@ def play_lines(rates: list[float], delay_s: float, step_s: float, seconds: int =
         print(
             f"{name}: {min(used):.3f} to {max(used):.3f}, queue {queue[len(queue) // 2]:.2f} s, worst {queue[-1]:.2f}"
         )
-    return Lines(uses, queues, suspected)
+    return Links(uses, queues, suspected)
 
 
 @pytest.mark.parametrize(
@@ -109,22 +109,22 @@ def play_lines(rates: list[float], delay_s: float, step_s: float, seconds: int =
         *(pytest.param(*setting, marks=pytest.mark.slow) for setting in ((2, 0.01, 0.015), (4, 0.01, 0.02))),
     ],
 )
-def test_slow_lines_nobody_told_us_of_are_filled_without_a_queue(count: int, delay_s: float, step_s: float) -> None:
-    """Each its own, wherever the answers' queue stands; and probes go over the same line: none must be late."""
-    lines = play_lines([CAP] * count, delay_s, step_s)
-    for name in lines.uses:
-        queue = sorted(lines.queues_s[name])
-        # Of twenty lines of four nodes one was used .92 for ten seconds, all others .94 and more.
-        assert min(lines.uses[name]) >= (0.95 if count < 4 else 0.9), name
-        assert statistics.fmean(lines.uses[name]) >= 0.94, name
+def test_slow_links_nobody_told_us_of_are_filled_without_a_queue(count: int, delay_s: float, step_s: float) -> None:
+    """Each its own, wherever the answers' queue stands; and probes go over the same link: none must be late."""
+    links = play_links([CAP] * count, delay_s, step_s)
+    for name in links.uses:
+        queue = sorted(links.queues_s[name])
+        # Of twenty links of four nodes one was used 0.92 for ten seconds, all others 0.94 and more.
+        assert min(links.uses[name]) >= (0.95 if count < 4 else 0.9), name
+        assert statistics.fmean(links.uses[name]) >= 0.94, name
         # Six seeds: 0.15 to 0.26 in the middle of four nodes, 0.24 to 0.35 at nine tenths.
         assert queue[len(queue) // 2] < 0.3 and queue[len(queue) * 95 // 100] < 0.45, name
-    assert lines.suspected == 0
+    assert links.suspected == 0
 
 
-def test_a_large_model_uses_a_fast_line() -> None:
+def test_a_large_model_uses_a_fast_link() -> None:
     """Its exchanges are cut to a part of what may be under way, and few are open at once: that once never grew, and
-    a line of 100 mbit/s carried 11 kB a second."""
+    a link of 100 mbit/s carried 11 kB a second."""
     swarm = swarm_of([Timing(0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2, NetworkModel(0.001, 0.0005))
     swarm.run(20)
     for name, sent in sent_each_second(swarm, 20).items():
@@ -139,16 +139,16 @@ def test_a_large_model_uses_a_fast_line() -> None:
         pytest.param(2, 2, math.inf, marks=pytest.mark.slow),
     ],
 )
-def test_who_has_a_slow_line_is_not_drowned_in_answers(slow_count: int, fast_count: int, fast: float) -> None:
-    """The fast could ask more of it than its line can answer: it is used to the full and its probes get through."""
-    lines = play_lines([CAP] * slow_count + [fast] * fast_count, 0.01, 0.0005)
+def test_who_has_a_slow_link_is_not_drowned_in_answers(slow_count: int, fast_count: int, fast: float) -> None:
+    """The fast could ask more of it than its link can answer: it is used to the full and its probes get through."""
+    links = play_links([CAP] * slow_count + [fast] * fast_count, 0.01, 0.0005)
     for name in [f"n{number}" for number in range(slow_count)]:
-        queue = sorted(lines.queues_s[name])
-        assert min(lines.uses[name]) >= 0.95, name
+        queue = sorted(links.queues_s[name])
+        assert min(links.uses[name]) >= 0.95, name
         assert queue[len(queue) // 2] < 0.4 and queue[len(queue) * 95 // 100] < 0.6, name
-    assert lines.suspected == 0
+    assert links.suspected == 0
     if fast < math.inf and fast_count > 1:
-        assert min(min(lines.uses[f"n{n}"]) for n in range(slow_count, slow_count + fast_count)) > 0.3
+        assert min(min(links.uses[f"n{n}"]) for n in range(slow_count, slow_count + fast_count)) > 0.3
 
 
 class CountingWorkers(IdleWorkers):
@@ -162,6 +162,7 @@ class CountingWorkers(IdleWorkers):
         return answer
 
 
+@pytest.mark.slow
 def test_free_members_among_capped_ones_answer_most_of_each_others_offers() -> None:
     """These are ten times as large as those of the majority. That does not make them a flood."""
     swarm = SimSwarm(7, FREE, NetworkModel(0.01, 0.0025))
@@ -180,7 +181,8 @@ def test_free_members_among_capped_ones_answer_most_of_each_others_offers() -> N
     assert answered > 2 * refused
 
 
-@pytest.mark.parametrize("factor", [10, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
     """It answers between its own steps; whoever asked it goes on exchanging with the rest meanwhile."""
     paces = [Timing(0.01), Timing(0.01), Timing(0.01), Timing(0.01 * factor)]

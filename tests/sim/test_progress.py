@@ -53,8 +53,8 @@ def play(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) ->
         (4, 1),
         pytest.param(4, 2, marks=pytest.mark.slow),
         pytest.param(16, 1, marks=pytest.mark.slow),
-        pytest.param(16, 2, marks=pytest.mark.slow),
-        pytest.param(64, 1, marks=[pytest.mark.slow]),
+        pytest.param(16, 2, marks=pytest.mark.soak),
+        pytest.param(64, 1, marks=pytest.mark.soak),
     ],
 )
 def test_the_clock_is_right_among_fast_and_slow_nodes_that_come_and_go(count: int, seed: int) -> None:
@@ -77,6 +77,7 @@ def test_the_clock_is_right_among_fast_and_slow_nodes_that_come_and_go(count: in
         assert max(map(abs, run_s)) < 1.5
 
 
+@pytest.mark.slow
 def test_a_late_joiner_learns_at_the_others_rate() -> None:
     """At half time and at three quarters of two minutes: after its own warm-up nothing tells it from the rest."""
     swarm = play(4, 3, SwarmSettings(samples_total=int(4 * 120 * PER_S)))
@@ -100,6 +101,7 @@ LIES: dict[str, Callable[[Status], Status]] = {
     "no time": lambda status: replace(status, run_s=0.0, swarm_samples=1),
     "the end": lambda status: replace(status, wants_end=True),
 }
+NOT_IN_ALL = ("more and more samples", "no time")  # `all_at_once` overwrites these
 
 
 def all_at_once(status: Status) -> Status:
@@ -108,17 +110,20 @@ def all_at_once(status: Status) -> Status:
     return replace(status, samples=10**15, swarm_samples=10**15, run_s=9e11)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "seed", "lie"),
     [
-        *((4, 1, lie) for lie in LIES.values()),
-        *((count, seed, all_at_once) for count, seed in ((4, 1), (4, 2), (8, 3))),
+        pytest.param(4, 1, all_at_once, marks=pytest.mark.slow, id="all-4-1"),
+        pytest.param(4, 2, all_at_once, marks=pytest.mark.soak, id="all-4-2"),
+        pytest.param(8, 3, all_at_once, marks=pytest.mark.soak, id="all-8-3"),
+        *(
+            pytest.param(4, 1, lie, marks=pytest.mark.slow if name in NOT_IN_ALL else pytest.mark.soak, id=name)
+            for name, lie in LIES.items()
+        ),
     ],
-    ids=[*LIES, "all-4-1", "all-4-2", "all-8-3"],
 )
 def test_one_liar_moves_nobodys_learning_rate(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
-    """Told from its first word on: everybody learns at the rate that is due by what was really done, within 1 %.
+    """From its first report on: everybody learns at the rate that is due by what was really done, within 1 %.
 
     For two thirds of four minutes, and nothing ends; later half a second, the dead band, is more of a falling rate.
     Reading nothing at all makes the slowest honest clock the median: 3 %.
@@ -159,7 +164,7 @@ def test_a_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
 
 
 def test_a_run_bounded_by_time() -> None:
-    """Half a minute, whatever is done in it: forty looks, the whole schedule, and everybody stops together."""
+    """Half a minute, whatever is done in it: forty evaluations, the whole schedule, and everybody stops together."""
     swarm = play(4, 1, SwarmSettings(time_s=30.0), spread=4)
     assert swarm.run(60, lambda: not swarm.alive())
     why, apart_s = ends(swarm)
@@ -169,15 +174,15 @@ def test_a_run_bounded_by_time() -> None:
 
 
 class _Good(IdleWorkers):
-    """Its looks get better and better; an idle node's are always the same."""
+    """Its evaluations get better and better; an idle node's are always the same."""
 
-    looks = 0
+    evaluations = 0
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         if not isinstance(effect, ev.Evaluate):
             return super()._answer_to(effect)
-        self.looks += 1
-        return ev.Evaluated(min(1.0, 0.5 + 0.05 * self.looks), 1.0, 1)
+        self.evaluations += 1
+        return ev.Evaluated(min(1.0, 0.5 + 0.05 * self.evaluations), 1.0, 1)
 
 
 @pytest.mark.parametrize(("good", "is_ended"), [(2, False), (3, True)])
@@ -203,7 +208,7 @@ def test_accuracy_ends_a_run_where_most_have_it(good: int, is_ended: bool) -> No
 
 
 def test_a_plateau_ends_a_run() -> None:
-    """Idle nodes never get better: five looks later everybody knows."""
+    """Idle nodes never get better: five evaluations later everybody knows."""
     swarm = play(4, 2, SwarmSettings(samples_total=int(4 * 100 * PER_S), plateau=5))
     assert swarm.run(40, lambda: not swarm.alive())
     assert ends(swarm)[0] <= {"the run is over: 5 evaluations without progress", FOLLOWED}

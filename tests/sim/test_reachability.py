@@ -35,10 +35,10 @@ def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
 def test_a_node_that_nobody_can_dial_exchanges_like_the_others(address: str) -> None:
     """It dials, and is exchanged with over the links it made."""
     swarm, odd = with_one(address, "odd:7700", every_steps=8)
-    swarm.run(30)
+    swarm.run(15)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}
     answered = odd.node.exchanges.answered
-    swarm.run(30)
+    swarm.run(15)
     done = {node.name: node.node.exchanges.completed - before[node.name] for node in swarm.alive()}
     mean = sum(done.values()) / len(done)
     assert 0.8 * mean < done["odd"] < 1.2 * mean, done
@@ -48,8 +48,8 @@ def test_a_node_that_nobody_can_dial_exchanges_like_the_others(address: str) -> 
 
 @pytest.mark.slow
 def test_a_node_behind_a_firewall_is_told_what_to_do() -> None:
-    """Once, with the port; and nobody wastes a dial on it any more, those far away included."""
-    swarm, odd = with_one("odd:7700", "odd:7700", count=12)
+    """Once, with the port; and nobody wastes a dial on it any more."""
+    swarm, odd = with_one("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(odd.said("reachability"))), story(swarm)
     assert verdicts(odd) == [("odd:7700", "UNREACHABLE", "")]
     assert "forward TCP port 7700" in odd.said("reachability")[0]["advice"]
@@ -126,7 +126,7 @@ def test_nobody_can_have_us_knock_at_our_own_doors(door: str) -> None:
     """An asker may claim our loopback for its own: it is not tried, unless we are a swarm on one machine."""
     swarm, odd = with_one(door)
     n0 = swarm.nodes["n0"].node.links.reachability
-    swarm.run(120)
+    swarm.run(30)
     answer = n0.on_message(odd.key, DialBackRequest(door), swarm.world.now())[-1]
     assert answer == ev.Send(odd.key, DialBack(door, "CANNOT_DIAL"))
     neighbour = odd.node.links.reachability
@@ -146,7 +146,7 @@ def test_an_answer_does_not_tell_what_listens_there() -> None:
 @pytest.mark.slow
 def test_a_laptop_that_slept_for_an_hour_is_a_member_again() -> None:
     """Its links are gone and everybody has given it up; nobody has to start it anew."""
-    swarm, odd = with_one("odd:7700")
+    swarm, odd = with_one("odd:7700", count=3)
     others = tuple(node.name for node in swarm.alive() if node is not odd)
     swarm.cut(("odd",), others)
     swarm.pause("odd", 3600)

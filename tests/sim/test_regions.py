@@ -1,4 +1,4 @@
-"""Regions of the simulated network: far from each other, joined by lines that are shared, and every byte counted."""
+"""Regions of the simulated network: far from each other, joined by links that are shared, and every byte counted."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def test_another_region_is_further_away() -> None:
     assert globe.arrivals[FAR] == [pytest.approx(0.051)]
 
 
-def test_a_region_shares_one_line_to_the_others() -> None:
-    """Two neighbours send 100 kB abroad at 100 kB/s: two seconds. Between the two of them there is no such line."""
+def test_a_region_shares_one_link_to_the_others() -> None:
+    """Two neighbours send 100 kB abroad at 100 kB/s: two seconds. Between the two of them there is no such link."""
     globe = Globe(NetworkModel(delay_s=0.001, jitter_s=0.0, region_bytes_per_s=100_000))
     for sender in (HERE, NEAR):
         globe.hosts[sender].send(FAR, (b"header", bytes(100_000)), "exchange")

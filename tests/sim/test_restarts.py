@@ -13,8 +13,9 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 SEED = 5
 
 
-def swarm_of(count: int, seed: int = SEED, **settings: float) -> SimSwarm:
-    swarm = SimSwarm(seed, SwarmSettings(checkpoint_every_s=2.0, **settings))  # type: ignore[arg-type]
+def swarm_of(count: int, seed: int = SEED, every_steps: int = 50, **settings: float) -> SimSwarm:
+    """By default with two exchanges a second: they are most of what a simulation costs."""
+    swarm = SimSwarm(seed, SwarmSettings(every_steps=every_steps, checkpoint_every_s=2.0, **settings))  # type: ignore[arg-type]
     swarm.add("n0")
     for number in range(1, count):
         swarm.add(f"n{number}", ("n0",))
@@ -30,7 +31,7 @@ def mixed(node: SimNode) -> int:
     return node.node.exchanges.completed + node.node.exchanges.answered
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 def test_whoever_crashes_and_comes_back_is_a_member_again(seed: int) -> None:
     """Drawn crashes and restarts, a third without their disk: in the end everybody holds everybody for alive."""
     draw = random.Random(seed)
@@ -137,7 +138,7 @@ def test_a_swarm_that_comes_back_at_once_trains_within_seconds(lost: tuple[str, 
     assert swarm.run(20, swarm.views_agree)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_however_a_swarm_comes_back_somebody_goes_on(seed: int) -> None:
     """Disks of different age, drawn moments, links that come up late: all train again, and nobody waits for nobody."""
     draw = random.Random(seed)
@@ -161,7 +162,7 @@ def test_however_a_swarm_comes_back_somebody_goes_on(seed: int) -> None:
 
 def test_a_swarm_that_lost_power_goes_on_where_it_stood() -> None:
     """Everybody's checkpoint knows everybody's samples: the clock does not start again, whoever comes first."""
-    swarm = swarm_of(4)
+    swarm = swarm_of(4, every_steps=8)
     swarm.run(10)
     clock = min(node.disk.notes["progress"]["samples"] for node in swarm.alive())
     for name in swarm.nodes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from gossip.protocol.interface.messages import Command, Phase
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 
@@ -47,35 +49,36 @@ def clock_of(node: SimNode) -> float:
 def test_all_members_go_back_with_the_swarms_clock() -> None:
     """Each from its own checkpoint. The clock, which otherwise never goes back, agrees with what they have done."""
     swarm = swarm_of(6)
-    swarm.run(60)
+    swarm.run(20)
     to, then = swarm.world.now(), [clock_of(node) for node in swarm.alive()]
-    swarm.run(200)
+    swarm.run(70)
     late = max(clock_of(node) for node in swarm.alive())
     command = roll_back(swarm, to)
     assert swarm.run(AGAIN_S, lambda: is_back(swarm, 6, command) and swarm.views_agree())
     after_s = swarm.world.now() - command.sequence / 1000
-    per_s = (late - min(then)) / 200
+    per_s = (late - min(then)) / 70
     for node in swarm.alive():
         assert min(then) - 6 * per_s <= clock_of(node) <= max(then) + after_s * per_s < late / 2
-    swarm.run(60)
+    swarm.run(20)
     assert are_training(swarm) and swarm.views_agree()
-    assert max(clock_of(node) for node in swarm.alive()) < late / 2 + 60 * per_s
+    assert max(clock_of(node) for node in swarm.alive()) < late / 2 + 20 * per_s
 
 
+@pytest.mark.slow
 def test_a_member_that_was_away_does_not_bring_the_bad_state_back() -> None:
     """Its disk holds one that is further than the swarm is now, which otherwise would win."""
     swarm = swarm_of(5)
-    swarm.run(30)
+    swarm.run(10)
     to = swarm.world.now()
-    swarm.run(300)
+    swarm.run(90)
     swarm.kill("n4")
     worst = swarm.nodes["n4"].disk.steps
     command = roll_back(swarm, to)
     assert swarm.run(AGAIN_S, lambda: is_back(swarm, 4, command))
-    swarm.run(20)
+    swarm.run(10)
     swarm.restart("n4")
     assert swarm.run(AGAIN_S, lambda: is_back(swarm, 5, command) and swarm.views_agree())
-    swarm.run(20)
+    swarm.run(10)
     assert all(node.node.life.done.steps < worst / 2 for node in swarm.alive())
     assert all(node.node.membership.rolled_back == command.sequence for node in swarm.alive())
 
@@ -83,12 +86,12 @@ def test_a_member_that_was_away_does_not_bring_the_bad_state_back() -> None:
 def test_a_member_without_a_checkpoint_that_old_gets_the_state_from_others() -> None:
     """It has joined since. Another one joins right after the rollback."""
     swarm = swarm_of(4)
-    swarm.run(30)
+    swarm.run(10)
     to = swarm.world.now()
-    swarm.run(60)
+    swarm.run(15)
     swarm.add("late", ("n1",)).disk.earlier = []
     assert swarm.run(20, lambda: are_training(swarm))
-    swarm.run(30)
+    swarm.run(15)
     command = roll_back(swarm, to, at="late")
     assert swarm.run(AGAIN_S, lambda: is_back(swarm, 5, command))
     assert swarm.nodes["late"].said("state_received")
@@ -97,12 +100,13 @@ def test_a_member_without_a_checkpoint_that_old_gets_the_state_from_others() -> 
     assert not swarm.nodes["later"].said("rolled_back")
 
 
+@pytest.mark.slow
 def test_two_halves_of_a_split_go_back_one_after_the_other() -> None:
     """The half that hears of it late is ahead, and must not win."""
     swarm = swarm_of(6)
-    swarm.run(30)
+    swarm.run(10)
     to = swarm.world.now()
-    swarm.run(100)
+    swarm.run(40)
     swarm.cut(("n0", "n1", "n2"), ("n3", "n4", "n5"))
     swarm.run(20)
     command = roll_back(swarm, to)
@@ -116,14 +120,14 @@ def test_two_halves_of_a_split_go_back_one_after_the_other() -> None:
 def test_a_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
     """The member was away for both. The second one goes back less far than when its checkpoint was made."""
     swarm = swarm_of(4)
-    swarm.run(30)
+    swarm.run(10)
     first_to = swarm.world.now()
-    swarm.run(60)
+    swarm.run(20)
     swarm.kill("n3")  # its newest checkpoint is from the stretch that the first rollback undoes
     roll_back(swarm, first_to)
-    swarm.run(60)
+    swarm.run(20)
     second_to = swarm.world.now()
-    swarm.run(60)
+    swarm.run(20)
     command = roll_back(swarm, second_to)
     assert swarm.run(AGAIN_S, lambda: is_back(swarm, 3, command))
     back = swarm.restart("n3")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
@@ -47,6 +48,7 @@ class SoftmaxRegression:
         return inputs, powers / powers.sum(1, keepdims=True)
 
 
+@pytest.mark.slow
 def test_thirty_lines_of_numpy_train_through_the_node() -> None:
     """Two shards of five digits each, the shipped node, mixer and codecs: together they read all ten, alone half."""
     dataset, spec = load_dataset(find_recipe("glyphs")), TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)

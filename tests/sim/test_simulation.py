@@ -99,8 +99,8 @@ def test_figures_that_cannot_be_end_in_one_line(spec: Path, words: list[str], sa
 
 def test_a_run_cut_short_is_added_up(spec: Path, tmp_path: Path) -> None:
     """By --time as by Ctrl-C: what was trained until then is worth a model."""
-    result = simulate(spec, tmp_path / "run", "--step", "5ms", "--time", "1.5s", "--together")
-    assert result["virtual_s"] == pytest.approx(1.5) and len(result["survivors"]) == 4
+    result = simulate(spec, tmp_path / "run", "--step", "5ms", "--time", "0.5s", "--together")
+    assert result["virtual_s"] == pytest.approx(0.5) and len(result["survivors"]) == 4
     assert (tmp_path / "run" / "model.safetensors").is_file()
 
 
@@ -113,6 +113,7 @@ def test_nodes_may_do_less_than_train(workload: str, spec: Path, tmp_path: Path)
     assert result["bytes_between_regions"] == {}, "it is one region unless --regions says otherwise"
 
 
+@pytest.mark.slow
 def test_a_toy_problem_sends_what_a_large_model_would(spec: Path, tmp_path: Path) -> None:
     """Few of its parameters are computed, or a plan for a large model would take as long as training it."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")

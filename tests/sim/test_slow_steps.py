@@ -100,7 +100,7 @@ def speeds(count: int, step_s: float, spread: float) -> list[float]:
     [
         (2, 1.0, 4.0),
         (3, 10.0, 0.1),
-        *(pytest.param(2, 1.0, step_s, marks=pytest.mark.slow) for step_s in STEPS_S),
+        *(pytest.param(2, 1.0, step_s, marks=pytest.mark.slow) for step_s in STEPS_S if step_s != 4.0),
         *(pytest.param(5, 10.0, step_s, marks=pytest.mark.slow) for step_s in STEPS_S),
         *(pytest.param(10, spread, 1.0, marks=pytest.mark.slow) for spread in (1.0, 10.0)),
     ],
@@ -160,7 +160,7 @@ def nothing_done(status: Status) -> Status:
 @pytest.mark.parametrize("step_s", [4.0, pytest.param(60.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("lie", [all_at_once, nothing_done])
 def test_one_liar_moves_nobodys_count_by_more_than_its_own(lie: Callable[[Status], Status], step_s: float) -> None:
-    """From its first word on, while nobody has made a step yet. What it really does is believed, or not."""
+    """From its first report on, while nobody has made a step yet. What it really does is believed, or not."""
     played = Count([step_s] * 5)
     played.swarm.lie("n1", lie)
     liar, honest = played.swarm.nodes["n1"], [node for name, node in played.swarm.nodes.items() if name != "n1"]
@@ -187,7 +187,7 @@ class Averages(IdleWorkers):
         return super()._answer_to(effect)
 
 
-@pytest.mark.parametrize("steps_s", [(20.0, 20.0), (6.0, 50.0), pytest.param((60.0,) * 4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("steps_s", [(20.0, 20.0), *(pytest.param(each, marks=pytest.mark.slow) for each in ((6.0, 50.0), (60.0,) * 4))])
 def test_the_last_averaging_waits_for_steps_under_way(steps_s: tuple[float, ...]) -> None:
     """Members that trained 20 s a step had left, each with a model of its own, before the others could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))

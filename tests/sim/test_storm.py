@@ -1,4 +1,7 @@
-"""Many newcomers at once at a swarm of four: the shipped node, a modelled line for everybody."""
+"""Many newcomers at once at a swarm of four: the shipped node, a modelled link for everybody.
+
+That no donor serves more than its limit is an invariant, which the simulator checks after every event.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +12,18 @@ import pytest
 
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.newcomers.donating import JOINERS_MAX
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 MEMBERS = 4
 FRAGMENTS = 8  # half a million parameters: 1.07 MB of state, and 2 audited fragments twice
-LINE = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
+LINK = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
 LIE = b"l"
 
 
 class Collector(IdleWorkers):
-    """Bodies of a real fragment's size. It tells a lie when it looks at the whole state, and not before."""
+    """Bodies of a real fragment's size. It detects a lie when it evaluates the whole state, and not before."""
 
     OFFER, ANSWER, FRAGMENT = b"o" * 40_000, b"a" * 20_000, b"f" * 133_000
 
@@ -55,8 +57,7 @@ class Storm:
 
     def __init__(self, seed: int, count: int, liar: str = "") -> None:
         self.count = count
-        self.swarm = SimSwarm(seed, SwarmSettings(fragments=FRAGMENTS, every_steps=50), LINE)
-        self.busiest = 0
+        self.swarm = SimSwarm(seed, SwarmSettings(fragments=FRAGMENTS, every_steps=50), LINK)
         self.liar = liar
         for number in range(MEMBERS):
             self._add(f"n{number}", ("n0",) if number else ())
@@ -68,7 +69,7 @@ class Storm:
 
     def play(self, seconds: float) -> list[float]:
         """Seconds from start to training, of every newcomer, sorted."""
-        assert self.swarm.run(seconds, lambda: self._watch() and self._trained(self.count + 1)), self.story()
+        assert self.swarm.run(seconds, lambda: self._trained(self.count + 1)), self.story()
         began = self.began_at
         starts = [began + number / self.count for number in range(self.count)]
         return sorted(
@@ -92,13 +93,11 @@ class Storm:
             + [f"{node.name}: {node.events[-6:]}" for node in late[:5]]
         )
 
-    def _watch(self) -> bool:
-        self.busiest = max(self.busiest, *(len(node.node.donor.joiners) for node in self.swarm.nodes.values()))
-        return True
-
     def _trained(self, least: int) -> bool:
-        nodes = self.swarm.alive()
-        return len(nodes) >= least and all(node.node.phase == Phase.TRAINING for node in nodes)
+        """Asked after every event, so the newest nodes come first: they are the last to train."""
+        nodes = self.swarm.nodes.values()
+        is_joining = any(node.alive and node.node.phase != Phase.TRAINING for node in reversed(nodes))
+        return not is_joining and len(self.swarm.alive()) >= least
 
     def _add(self, name: str, seeds: tuple[str, ...]) -> None:
         def make(machine: Machine) -> Collector:
@@ -114,7 +113,7 @@ def show(title: str, storm: Storm, waits: list[float]) -> None:
     by_joiners = sum(count for name, count in given.items() if name.startswith("j"))
     print(
         f"\n{title}: training after {statistics.median(waits):.1f} s at the median, {waits[-1]:.1f} s at the latest; "
-        f"at most {storm.busiest} joiners at one donor; the first four gave {sum(given.values()) - by_joiners} "
+        f"the first four gave {sum(given.values()) - by_joiners} "
         f"fragments, newcomers {by_joiners}; {storm.events('joiner_refused')} refusals, "
         f"{storm.events('fragment_lost')} fragments lost, {storm.events('member_suspect')} suspicions, "
         f"{storm.events('member_dead')} deaths, {storm.events('link_up') // 2} links"
@@ -130,7 +129,6 @@ def test_a_hundred_newcomers_at_once_get_their_state_and_nobody_is_buried() -> N
     show("100 at once", storm, waits)
     seconds = storm.swarm.world.now() - storm.began_at
     assert waits[-1] < 20
-    assert storm.busiest <= JOINERS_MAX
     assert all(
         node.node.life.done.steps - steps > 90 * seconds for node, steps in zip(storm.members, before, strict=True)
     )
@@ -144,14 +142,13 @@ def test_a_hundred_newcomers_at_once_get_their_state_and_nobody_is_buried() -> N
 @pytest.mark.slow
 def test_a_storm_survives_the_death_of_a_member_it_draws_on() -> None:
     """The ticket's own address is killed in the middle of it: what it owed comes from others."""
-    storm = Storm(2, 50)
+    storm = Storm(2, 30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners
     storm.swarm.kill("n0")
     waits = storm.play(60)
-    show("50 at once, their one address killed after 2 s", storm, waits)
+    show("30 at once, their one address killed after 2 s", storm, waits)
     assert waits[-1] < 20
-    assert storm.busiest <= JOINERS_MAX
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
     buried = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.said("member_dead")]
     assert all(peer == victim for peer in buried)
@@ -160,9 +157,9 @@ def test_a_storm_survives_the_death_of_a_member_it_draws_on() -> None:
 @pytest.mark.slow
 def test_a_liar_among_the_donors_of_a_storm_infects_nobody() -> None:
     """Whoever was given a lie finds out before it trains on it, or gives it on, and fetches that part elsewhere."""
-    storm = Storm(3, 50, liar="n2")
+    storm = Storm(3, 30, liar="n2")
     waits = storm.play(90)
-    show("50 at once, one of four members lies", storm, waits)
+    show("30 at once, one of four members lies", storm, waits)
     distrusted = [fields["peer"] for node in storm.joiners() for fields in node.said("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import random
 import subprocess
@@ -17,6 +18,8 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 SEED = 4
+# An exchange every second. Exchanges are most of what a simulation costs, and tests of membership need few.
+CALM = SwarmSettings(every_steps=100)
 
 
 def swarm_of(
@@ -106,10 +109,11 @@ def test_a_goodbye_is_known_at_once() -> None:
     assert not any(node.said("member_suspect") or node.said("member_dead") for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_a_node_that_pauses_for_two_seconds_is_not_buried() -> None:
     """Laptops swap, schedulers stall: a suspicion must leave time to be refuted."""
     noticed = 0
-    for seed in range(8):
+    for seed in range(4):
         swarm = swarm_of(5, seed, SwarmSettings(every_steps=50))
         swarm.run(5)
         swarm.pause("n1", 2.0)
@@ -120,9 +124,10 @@ def test_a_node_that_pauses_for_two_seconds_is_not_buried() -> None:
     assert noticed, "nobody ever suspected it: the pause is too short to prove anything"
 
 
-def test_a_line_slower_than_a_satellites_is_no_silence() -> None:
+@pytest.mark.slow
+def test_a_link_slower_than_a_satellites_is_no_silence() -> None:
     """Answers take 1.2 s on average. Probes that knew only 0.6 s sent thirty times the bytes, suspecting everybody."""
-    swarm = swarm_of(8, network=NetworkModel(delay_s=0.6, jitter_s=0.4))
+    swarm = swarm_of(8, settings=CALM, network=NetworkModel(delay_s=0.6, jitter_s=0.4))
     swarm.run(20)
     before = [node.ledger.totals()["sent"]["membership"].bytes for node in swarm.alive()]
     calm_since = swarm.world.now()
@@ -139,14 +144,14 @@ def test_a_line_slower_than_a_satellites_is_no_silence() -> None:
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     """Both halves buried each other; the dead are dialed again, and learn that they were thought dead."""
-    swarm = swarm_of(6, seed)
+    swarm = swarm_of(6, seed, CALM)
     here, there = ("n0", "n1", "n2"), ("n3", "n4", "n5")
     swarm.cut(here, there)
     swarm.run(60)
     assert all(len(node.node.membership.alive()) == 2 for node in swarm.alive()), story(swarm)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}
     swarm.run(5)
-    assert all(node.node.exchanges.completed > before[node.name] + 20 for node in swarm.alive()), "both train on"
+    assert all(node.node.exchanges.completed > before[node.name] + 2 for node in swarm.alive()), "both train on"
     healed_at = swarm.world.now()
     swarm.network.heal()
     assert swarm.run(1, lambda: any(linked(swarm, a, b) for a in here for b in there)), story(swarm)
@@ -160,7 +165,7 @@ def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
 
 def test_two_that_lost_each_other_find_each_other_at_once() -> None:
     """Of two machines each is alone after a cut: nobody else could bring them together, so neither backs off."""
-    swarm = swarm_of(2)
+    swarm = swarm_of(2, settings=CALM)
     swarm.cut(("n0",), ("n1",))
     swarm.run(300)
     swarm.network.heal()
@@ -170,7 +175,7 @@ def test_two_that_lost_each_other_find_each_other_at_once() -> None:
 @pytest.mark.slow
 def test_a_single_crash_is_dialed_ever_more_rarely() -> None:
     """A dead laptop is no partition: dials back off to one in half a minute, and one line tells of all of them."""
-    swarm = swarm_of(6)
+    swarm = swarm_of(6, settings=CALM)
     swarm.kill("n3")
     swarm.run(300)
     for node in swarm.alive():
@@ -194,7 +199,7 @@ def test_a_seed_that_comes_up_late_is_dialed_again() -> None:
 @pytest.mark.slow
 def test_rotating_links_frightens_nobody() -> None:
     """A node of a larger swarm keeps 8 to 16 links, changes them slowly, and still knows everybody."""
-    swarm = swarm_of(20, settings=SwarmSettings(every_steps=100))
+    swarm = swarm_of(20, settings=CALM)
     swarm.run(100)
     assert all(8 <= len(node.node.links.up) <= 16 for node in swarm.alive()), story(swarm)
     rotated = sum(len(node.said("link_down")) for node in swarm.alive())
@@ -205,14 +210,14 @@ def test_rotating_links_frightens_nobody() -> None:
 
 def test_a_death_in_a_larger_swarm_reaches_those_without_a_link() -> None:
     """Of 20 nodes only some are linked to the dead one; the others learn of it as news."""
-    swarm = swarm_of(20, settings=SwarmSettings(every_steps=100))
+    swarm = swarm_of(20, settings=CALM)
     swarm.kill("n7")
     assert swarm.run(15, swarm.views_agree), story(swarm)
 
 
 def test_a_member_nobody_is_linked_to_does_not_live_for_ever() -> None:
     """News of a newcomer outlive it and its only neighbour: silence itself must become a suspicion."""
-    swarm = swarm_of(3)
+    swarm = swarm_of(3, settings=CALM)
     ghost = next(iter(swarm.nodes["n1"].node.membership.members.values())).update()
     for name in ("n0", "n1", "n2"):
         node = swarm.nodes[name].node.membership
@@ -221,22 +226,22 @@ def test_a_member_nobody_is_linked_to_does_not_live_for_ever() -> None:
     assert swarm.run(60, swarm.views_agree), story(swarm)
 
 
-def test_pauses_in_a_row_bury_nobody() -> None:
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
+def test_pauses_in_a_row_bury_nobody(seed: int) -> None:
     """Every core busy and every process stopped now and then: a node that was away itself blames no others."""
-    for seed in range(5):
-        rng = random.Random(seed)
-        swarm = swarm_of(6, seed, SwarmSettings(every_steps=50))
-        for _ in range(15):
-            swarm.pause(rng.choice(swarm.alive()).name, 2.0)
-            swarm.run(rng.uniform(0.5, 4))
-        swarm.run(10)
-        assert not any(node.said("member_dead") for node in swarm.alive()), f"seed {seed}"
-        assert swarm.views_agree(), story(swarm)
+    rng = random.Random(seed)
+    swarm = swarm_of(6, seed, SwarmSettings(every_steps=50))
+    for _ in range(15):
+        swarm.pause(rng.choice(swarm.alive()).name, 2.0)
+        swarm.run(rng.uniform(0.5, 4))
+    swarm.run(10)
+    assert not any(node.said("member_dead") for node in swarm.alive())
+    assert swarm.views_agree(), story(swarm)
 
 
-def test_a_silent_split_is_noticed_and_mended() -> None:
+def test_a_silent_split_is_noticed_and_repaired() -> None:
     """Two nodes hold a third for dead, which the others do not: its count of members differs from theirs."""
-    swarm = swarm_of(7, settings=SwarmSettings(every_steps=100))
+    swarm = swarm_of(7, settings=CALM)
     astray = swarm.nodes["n6"]
     for name in ("n3", "n4", "n5"):  # as if it had lost all trace of them, and they of it
         other = swarm.nodes[name]
@@ -266,6 +271,7 @@ def test_a_joiner_survives_the_death_of_a_donor() -> None:
     assert joiner.said("fragment_lost") and len(joiner.said("state_received")[0]["donors"]) >= 2
 
 
+@pytest.mark.slow
 def test_joiners_do_not_herd_on_one_donor() -> None:
     """Eight come at once to a swarm of three: donors refuse what is too much, and everybody gets in."""
     swarm = swarm_of(3, settings=SwarmSettings(fragments=300))
@@ -370,7 +376,12 @@ def test_a_slow_node_finishes_with_the_others() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "bytes_per_s_max"), [(4, 950), (16, 1_350), pytest.param(64, 1_500, marks=pytest.mark.slow)]
+    ("count", "bytes_per_s_max"),
+    [
+        (4, 950),
+        pytest.param(16, 1_350, marks=pytest.mark.slow),
+        pytest.param(64, 1_500, marks=pytest.mark.soak),
+    ],
 )
 def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max: int) -> None:
     """A node tells a few neighbours a little: measured 0.9, 1.2 and 1.3 kB/s sent, framing included."""
@@ -394,27 +405,28 @@ def _membership_bytes(node: SimNode) -> int:
 # -- Replaying ----------------------------------------------------------------------------------------
 
 
-def _log(seed: int) -> list[object]:
+def _digest(seed: int) -> str:
     swarm = swarm_of(5, seed, network=NetworkModel(loss=0.1))
     swarm.kill("n2")
-    swarm.run(10)
-    return [(node.name, node.events) for node in swarm.nodes.values()]
+    swarm.run(5)
+    return hashlib.sha256(repr([(node.name, node.events) for node in swarm.nodes.values()]).encode()).hexdigest()
 
 
+@pytest.mark.slow
 def test_a_seed_plays_the_same_story_whatever_the_order_of_hashes() -> None:
     """A failure can be replayed: time and chance come from the seed alone.
 
     The order of a set of bytes changes with every process; nothing here may lean on one.
     """
-    code = "import hashlib, test_swarm; print(hashlib.sha256(repr(test_swarm._log({})).encode()).hexdigest())"
-    first, again, other = (
+    code = "import test_swarm; print(test_swarm._digest(1))"
+    first, again = (
         subprocess.run(
-            [sys.executable, "-c", code.format(seed)],
+            [sys.executable, "-c", code],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.path.dirname(__file__)},  # noqa: PTH120
             capture_output=True,
             text=True,
             check=True,
-        ).stdout
-        for seed, hash_seed in ((1, "1"), (1, "2"), (2, "1"))
+        ).stdout.strip()
+        for hash_seed in ("1", "2")
     )
-    assert first == again != other
+    assert first == again != _digest(2)

@@ -94,6 +94,7 @@ class TrainingSwarm:
         return Trainer(spec, self.seed, model, self.dataset, indices, order_seed=order_seed)
 
 
+@pytest.mark.slow
 def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     """What the project is for: alone each could read three digits in ten, and no server ever sees a model."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)

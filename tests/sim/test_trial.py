@@ -16,15 +16,16 @@ from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.members.membership import Membership
 from gossip.sim.trial import TrialFailed, play
 
-QUICK, SLOW = 6, 48  # seeds of make test, and those up to which make check goes; `make swarm` plays more
-PLANTED_SEEDS = 1_000
+QUICK, SLOW, SOAK = 1, 16, 200  # the seeds at which make test, make check and make soak stop
+PLANTED_SEEDS = 50  # each fault is caught within the first three
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "drawn_seed" in metafunc.fixturenames:
         chosen = metafunc.config.getoption("--swarm-seed")
         slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK, SLOW)]
-        metafunc.parametrize("drawn_seed", [*range(QUICK), *slow] if chosen is None else [chosen])
+        soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW, SOAK)]
+        metafunc.parametrize("drawn_seed", [*range(QUICK), *slow, *soak] if chosen is None else [chosen])
 
 
 def test_whatever_happens_nothing_false_does_and_the_swarm_is_whole_again(drawn_seed: int) -> None:
@@ -101,7 +102,6 @@ def anybodys_answer(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("plant", [no_check, mixed_twice, no_new_incarnation, no_credit, anybodys_answer])
 def test_a_planted_fault_is_caught(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

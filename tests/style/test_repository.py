@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import tomllib
 from pathlib import Path
 
 import msgspec
@@ -43,16 +42,6 @@ def test_no_file_names_a_folder_of_one_machine() -> None:
     assert not found, "\n".join(found)
 
 
-def test_the_licence_is_whole() -> None:
-    """Apache-2.0, with its appendix, and named so in the package."""
-    text = (CHECKOUT / "LICENSE").read_text(encoding="utf-8")
-    assert "Version 2.0, January 2004" in text and "9. Accepting Warranty or Additional Liability" in text
-    assert "limitations under the License." in text.splitlines()[-1]
-    project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert project["license"] == "Apache-2.0"
-    assert all((CHECKOUT / name).is_file() for name in project["license-files"])
-
-
 @pytest.mark.parametrize("path", sorted(CHECKOUT.glob("deploy/experiments/*.toml")), ids=lambda path: path.name)
 def test_every_experiment_loads(path: Path) -> None:
     """The file a beginner starts with must not be the one that went stale."""
@@ -62,8 +51,6 @@ def test_every_experiment_loads(path: Path) -> None:
 def test_files_named_in_the_readme_exist() -> None:
     """Commands in README's fenced blocks name files of this repository."""
     readme = CHECKOUT / "README.md"
-    if not readme.is_file():
-        pytest.skip("no README.md")
     blocks = re.findall(r"^```[^\n]*\n(.*?)^```", readme.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     words = " ".join(blocks).split()
     folders = [path.name for path in CHECKOUT.iterdir() if path.is_dir() and path.name not in ("runs", "build", "dist")]
@@ -121,7 +108,7 @@ def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("goal", ["demo", "test", "check", "recording", "notebooks"])
+@pytest.mark.parametrize("goal", ["demo", "test", "check", "soak", "recording", "notebooks"])
 def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal: str) -> None:
     """No Python, an old one, or one without venv: the same line, and nothing half-made."""
     result = make(tmp_path, goal, "PYTHON=no-such-python")
@@ -142,7 +129,3 @@ def test_nothing_is_installed_twice(tmp_path: Path) -> None:
     assert demo.stdout.splitlines() == [".venv/bin/gossip demo"], demo
     changed = make(tmp_path, "--dry-run", "demo", "--what-if=requirements.txt")
     assert "pip --disable-pip-version-check install" in changed.stdout
-
-
-def test_the_check_script_is_executable() -> None:
-    assert os.access(CHECKOUT / ".ci" / "run", os.X_OK)

@@ -70,5 +70,5 @@ def test_a_long_run_and_a_large_swarm_stay_readable() -> None:
 
 
 def test_nothing_measured_is_said() -> None:
-    """A run killed before its first look still gets a picture."""
+    """A run killed before its first evaluation still gets a picture."""
     assert "nothing measured yet" in texts(accuracy_picture([], "Empty"))

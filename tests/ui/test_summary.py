@@ -13,7 +13,7 @@ from gossip.ui import summary
 from gossip.ui.console import SwarmConsole
 
 
-def test_a_curve_has_what_was_sent_by_the_time_of_each_look() -> None:
+def test_a_curve_has_what_was_sent_by_the_time_of_each_evaluation() -> None:
     node, late = NodeHistory("n0", 0, began_at=100.0), NodeHistory("n1", 0, began_at=100.0)
     node.points = [
         {"swarm_samples": 300, "accuracy": 0.5, "bytes_sent": 2},

@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 import importlib
+from pathlib import Path
 
 import pytest
 
 from gossip.history import NodeHistory
 from gossip.util.old_names import MOVED
 
+CHECKOUT = Path(__file__).parents[2]
+RELEASED = Path(__file__).with_name("released_modules.txt").read_text(encoding="utf-8").splitlines()[1:]
 
-@pytest.mark.parametrize("old", MOVED)
-def test_an_old_name_is_the_very_same_module(old: str) -> None:
-    """Else a class would exist twice, and an `except` miss the error it names."""
-    assert importlib.import_module(old) is importlib.import_module(MOVED[old])
+
+def test_every_module_of_a_released_version_can_be_imported() -> None:
+    """Fails where a file was moved or deleted without an entry in MOVED, or an entry in MOVED or RENAMED is stale."""
+    lost = []
+    for name in RELEASED:
+        path = CHECKOUT / name.replace(".", "/")
+        is_in_place = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
+        if is_in_place:
+            continue
+        if name.startswith("gossip.torch."):  # PyTorch is optional, and takes seconds to import
+            assert (CHECKOUT / MOVED[name].replace(".", "/")).with_suffix(".py").is_file(), name
+            continue
+        try:
+            importlib.import_module(name)
+        except (ImportError, AttributeError) as error:
+            lost.append(f"{name}: {error}")
+    assert not lost, "\n".join(lost)
 
 
 def test_old_imports_give_what_they_gave() -> None:
-    """As a program of an earlier version has them."""
+    """The very same objects: or a class would exist twice, and an `except` would miss the error that it names."""
     from gossip.launcher import Launcher  # type: ignore[import-not-found]
     from gossip.protocol.pace import decide  # type: ignore[import-not-found]
     from gossip.story import Story  # type: ignore[import-not-found]

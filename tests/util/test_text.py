@@ -65,7 +65,7 @@ def test_an_experiment_as_pages_and_mails_spell_it(tmp_path: Path, old: str, new
 
 
 def test_what_strings_say_stays() -> None:
-    """Only the signs of TOML itself are mended."""
+    """Only the signs of TOML itself are repaired."""
     text = 'a = “it\'s”\nb = \'x\u00a0“y”\'\nc = """\n– ‘z’\n"""  # “comment\n'
     assert parse_toml(text) == {"a": "it's", "b": "x\u00a0“y”", "c": "– ‘z’\n"}
 
@@ -81,7 +81,7 @@ def test_what_strings_say_stays() -> None:
     ],
 )
 def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
-    """Also below a line that was mended."""
+    """Also below a line that was repaired."""
     path = tmp_path / "test.toml"
     for text in (SPEC, SPEC.replace("name =", "name\u00a0=")):
         path.write_text(text.replace(old, new), encoding="utf-8")

@@ -1,0 +1,94 @@
+"""Every command and option that the manual quotes exists."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import click
+import pytest
+
+from gossip.cli import cli
+
+CHECKOUT = Path(__file__).parents[2]
+PAGES = [CHECKOUT / "README.md", CHECKOUT / "SECURITY.md", *sorted(CHECKOUT.glob("docs/**/*.md"))]
+FENCED = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+# `gossip` where a command line begins, and its words up to a comment, a pipe, another command or a column of text.
+COMMAND = re.compile(r"(?:^\s*|\$ |\$\(|&& |\| |; |bin/|-m )gossip ((?:(?! [#|>&]|;|\)|  ).)+)")
+OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z0-9-]*")
+OF_OTHER_PROGRAMS = {"--read-only", "--build-arg"}  # options that a page quotes without their command
+
+
+def quoted(text: str) -> Iterator[str]:
+    """The lines of a page's fenced blocks, and its inline code."""
+    for language, block in FENCED.findall(text):
+        if language not in ("python", "json"):
+            yield from re.sub(r"\s*\\\n\s*", " ", block).splitlines()
+    for span in re.findall(r"`([^`]+)`", FENCED.sub("", text)):
+        yield " ".join(span.split())
+
+
+def options_of(command: click.Command) -> set[str]:
+    return {"-h", "--help"} | {name for each in command.params for name in (*each.opts, *each.secondary_opts)}
+
+
+def unknown_in(line: str) -> list[str]:
+    """The subcommand or options that gossip does not know, of the words that follow `gossip`."""
+    command: click.Command = cli
+    words = line.partition(" -- ")[0].split()  # the rest is another program's
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        if words[0] in command.commands:
+            command = command.commands[words.pop(0)]
+        elif command.name == "sweep":
+            command = command.commands["run"]  # its default
+        else:
+            return words[:1] if re.fullmatch(r"[a-z][a-z-]*", words[0]) else []  # or a placeholder, such as COMMAND
+    return [option for option in OPTION.findall(" ".join(words)) if option not in options_of(command)]
+
+
+@cache
+def all_options() -> set[str]:
+    """Those of every gossip command, of the repository's scripts, and OF_OTHER_PROGRAMS."""
+
+    def below(command: click.Command) -> set[str]:
+        children = command.commands.values() if isinstance(command, click.Group) else ()
+        return options_of(command).union(*map(below, children))
+
+    scripts = [path for folder in ("analysis", "deploy", "examples") for path in (CHECKOUT / folder).rglob("*.py")]
+    source = "".join(path.read_text(encoding="utf-8") for path in scripts)
+    return below(cli) | set(re.findall(r'"(--[a-z0-9-]+)"', source)) | OF_OTHER_PROGRAMS
+
+
+def faults_of(text: str) -> list[str]:
+    faults = []
+    for line in quoted(text):
+        for words in COMMAND.findall(line):
+            faults += [f"gossip {words}: no {word}" for word in unknown_in(words)]
+        if line.startswith("--"):  # an option quoted without its command
+            faults += [f"{line}: no {option}" for option in OPTION.findall(line)[:1] if option not in all_options()]
+    return faults
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
+def test_quoted_commands_and_options_exist(page: Path) -> None:
+    """A reader types them as they stand."""
+    assert faults_of(page.read_text(encoding="utf-8")) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        ("Run `gossip\nbann RUN`.", "bann"),
+        ("Run `gossip deploy upp`.", "upp"),
+        ("Run `gossip status --shard 1`.", "--shard"),
+        ("Give it `--shrad 1`.", "--shrad"),
+        ("```bash\n$ gossip node a.toml \\\n    --shrad 1  # --why\n```", "--shrad"),
+        ("`gossip sweep a.toml --shrad 1`", "--shrad"),
+    ],
+)
+def test_a_wrong_word_is_found(text: str, word: str) -> None:
+    """The test above would also pass if it found no commands at all."""
+    (fault,) = faults_of(text)
+    assert fault.endswith(f": no {word}")
