@@ -2,6 +2,18 @@
 
 from __future__ import annotations
 
+__all__ = [
+    "DataError",
+    "GossipError",
+    "InvariantError",
+    "MissingExtraError",
+    "NetworkError",
+    "PeerError",
+    "RunIsFinishedError",
+    "SpecError",
+    "cause",
+]
+
 TEXT_CHARS_MAX = 2_000
 KEPT_CHARS = 500  # of the beginning and of the end of a longer text
 

@@ -27,6 +27,8 @@ from gossip.torch.loop_watch import LoopWatch, caller_outside
 from gossip.torch.sharding import loaders_in, shard_loader
 from gossip.torch.swarm import Swarm
 
+__all__ = ["lightning_callback", "trainer_callback"]
+
 
 def follow(schedule: Any, progress: float, steps: int) -> None:
     """Bring a schedule of so many steps to the swarm's place in its run, if it is not as far yet.

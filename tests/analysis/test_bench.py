@@ -11,15 +11,9 @@ from pathlib import Path
 import pytest
 
 BENCH = Path(__file__).parents[2] / "analysis" / "bench"
-SCRIPTS = (
-    *("trainer.py", "learning.py", "busy_neighbour.py", "compile.py", "freezing.py", "presets.py", "simulator.py"),
-    *("codec.py", "large.py", "live.py", "bytes_to_accuracy.py", "exchange_cost.py", "upload_cap.py"),
-    *("first_exchange.py", "home_lines.py", "large_directory.py", "../volunteers.py"),
-    *("pairs.py", "step_profile.py", "fresh_demo.py", "overhead.py", "flood.py", "bad_member.py"),
-    *("../baselines/compare.py", "../compare_methods.py", "../bytes_to_accuracy.py", "../ideas.py", "../scale_law.py"),
-    *("../convergence.py", "../traffic.py", "../compare_runs.py", "../speedup.py", "../frontier.py", "../record.py"),
-    *("../contact_sheet.py", "../donor_comparison.py", "../exchange_convergence.py", "../attacks.py"),
-)
+SOURCES = {
+    path: path.read_text(encoding="utf-8") for path in sorted(BENCH.parent.rglob("*.py")) if not path.is_symlink()
+}
 # Runs each script that is named, with --help, in a copy of a process that has imported what takes long.
 HELP = """
 import contextlib, os, runpy, sys
@@ -52,8 +46,10 @@ def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
 @pytest.mark.slow
 def test_every_script_still_finds_what_it_imports(tmp_path: Path) -> None:
     """From any folder. Nothing else notices when a name it uses moves."""
-    has_torch = importlib.util.find_spec("torch") is not None
-    scripts = [(BENCH / name).resolve() for name in SCRIPTS if has_torch or name not in ("trainer.py", "learning.py")]
+    scripts = [path for path, source in SOURCES.items() if "ArgumentParser(" in source and "__main__" in source]
+    assert len(scripts) > 40
+    if importlib.util.find_spec("torch") is None:
+        scripts = [path for path in scripts if "torch" not in SOURCES[path]]
     words = [sys.executable, "-c", HELP, *scripts]
     result = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr

@@ -187,7 +187,9 @@ class Averages(IdleWorkers):
         return super()._answer_to(effect)
 
 
-@pytest.mark.parametrize("steps_s", [(20.0, 20.0), *(pytest.param(each, marks=pytest.mark.slow) for each in ((6.0, 50.0), (60.0,) * 4))])
+@pytest.mark.parametrize(
+    "steps_s", [(20.0, 20.0), *(pytest.param(each, marks=pytest.mark.slow) for each in ((6.0, 50.0), (60.0,) * 4))]
+)
 def test_the_last_averaging_waits_for_steps_under_way(steps_s: tuple[float, ...]) -> None:
     """Members that trained 20 s a step had left, each with a model of its own, before the others could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))
