@@ -7,6 +7,7 @@ the public address that moto gave it.
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import os
 import re
@@ -18,28 +19,13 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import aws_server
 import pytest
-from laboratory import LabMachine, Laboratory
+from fake_cloud import PROGRAM
+from laboratory import LabMachine, Laboratory, preinstall
 from netlab import Machine, ip
 from processes import wait_until
 
-AWS = """\
-#!{python}
-# The real aws, and a note of every machine that is ordered or ended.
-import json, pathlib, subprocess, sys
-done = subprocess.run(["{aws}", *sys.argv[1:]], stdout=subprocess.PIPE)
-sys.stdout.buffer.write(done.stdout)
-if done.returncode == 0 and "run-instances" in sys.argv:
-    script = next(word for word in sys.argv if word.startswith("file://")).removeprefix("file://")
-    (machine,) = json.loads(done.stdout)["Instances"]
-    note = {{"address": machine["PublicIpAddress"], "script": pathlib.Path(script).read_text()}}
-    pathlib.Path("{spool}", machine["InstanceId"]).write_text(json.dumps(note))
-if done.returncode == 0 and "terminate-instances" in sys.argv:
-    for word in sys.argv:
-        if word.startswith("i-"):
-            pathlib.Path("{spool}", word + ".ended").touch()
-sys.exit(done.returncode)
-"""
 # There is no other user than root in the laboratory.
 SSH = """\
 #!/bin/sh
@@ -64,7 +50,7 @@ class Datacentre:
                 name = note.name.removesuffix(".ended")
                 if note.suffix == ".ended":
                     if name in self.machines:
-                        self.pull_the_plug(name)
+                        self._pull_the_plug(name)
                 elif self._free and name not in self.machines and not note.with_name(f"{name}.ended").exists():
                     with contextlib.suppress(ValueError):  # half written
                         self._boot(name, json.loads(note.read_text()))
@@ -77,13 +63,13 @@ class Datacentre:
         host_key = next(text for text in texts if "OPENSSH PRIVATE KEY" in text)
         authorized = home.parent / "authorized_keys"
         authorized.write_text(texts[-1] + "\n")
-        self.machines[name] = LabMachine(machine, home.parent, authorized, self._lab.kernels, host_key + "\n")
+        preinstall(home, "aws-eu-central-1-0")
+        self.machines[name] = LabMachine(machine, home.parent, authorized, host_key + "\n", self._lab.variables)
 
-    def pull_the_plug(self, name: str) -> None:
-        """The machine is gone, without a word to anybody."""
+    def _pull_the_plug(self, name: str) -> None:
+        """The machine is gone, and tells nobody."""
         machine = self.machines.pop(name).machine
         kill_all(machine)
-        (self._folder / "spool" / f"{name}.ended").touch()
 
     def listed(self) -> int:
         """How many machines the cloud says that we pay for."""
@@ -112,17 +98,13 @@ def kill_all(machine: Machine) -> None:
 @contextlib.contextmanager
 def datacentre(lab: Laboratory) -> Iterator[Datacentre]:
     """A cloud whose machines are the laboratory's spare ones. Skips where moto or aws is missing."""
-    here = Path(sys.executable).parent
-    aws, server = (
-        shutil.which(name, path=f"{here}{os.pathsep}{os.environ['PATH']}") for name in ("aws", "moto_server")
-    )
-    if aws is None or server is None:
+    if not all(map(importlib.util.find_spec, ("awscli", "moto"))):
         pytest.skip("needs moto and awscli: pip install -e '.[clouds]'")
     folder = lab.folder / "cloud"
     for name in ("spool", "bin"):
         (folder / name).mkdir(parents=True)
     texts = {
-        "aws": AWS.format(python=sys.executable, aws=aws, spool=folder / "spool"),
+        "aws": PROGRAM.format(name="aws", port=aws_server.AWS_PORT),
         "ssh": SSH.format(ssh=shutil.which("ssh")),
     }
     for name, text in texts.items():
@@ -130,17 +112,21 @@ def datacentre(lab: Laboratory) -> Iterator[Datacentre]:
         (folder / "bin" / name).chmod(0o755)
     lab.environment = {
         "PATH": f"{folder / 'bin'}{os.pathsep}{os.environ['PATH']}",
-        "AWS_ENDPOINT_URL": "http://127.0.0.1:5000",
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{aws_server.MOTO_PORT}",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
         "AWS_ACCESS_KEY_ID": "nobody",
         "AWS_SECRET_ACCESS_KEY": "nothing",
     }
     with (folder / "moto.log").open("wb") as log:
-        moto = subprocess.Popen([*lab.user.prefix, server, "-H", "127.0.0.1", "-p", "5000"], stdout=log, stderr=log)
+        command = [*lab.user.prefix, sys.executable, aws_server.__file__, str(folder / "spool")]
+        moto = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | lab.environment)
     centre = Datacentre(lab, folder)
     thread = threading.Thread(target=centre.watch)
     thread.start()
     try:
-        wait_until(lambda: b"Running on" in (folder / "moto.log").read_bytes(), 60.0, "moto listens")
+        wait_until(lambda: b"ready\n" in (folder / "moto.log").read_bytes(), 60.0, "moto listens")
         yield centre
     finally:
         centre.close()

@@ -1,23 +1,33 @@
-"""Three clouds in a file: a program that behaves like gcloud, aws and az, whichever name it is called by.
+"""Three clouds in a dict, and programs that behave like gcloud, aws and az.
 
-Its folder holds cloud.json: the machines and whatever else exists, every command so far, and what a test wants to go
-wrong. The forms of lists and errors are those of the clouds' documentation (see gossip/deploy/clouds/).
+The programs are shell scripts that ask a thread of the test, since a test calls them a hundred times. The dict holds
+the machines and whatever else exists, every command so far, and what a test wants to go wrong. The forms of lists and
+errors are those of the clouds' documentation (see gossip/deploy/clouds/).
 """
 
 from __future__ import annotations
 
-import fcntl
+import contextlib
+import copy
+import functools
 import json
 import os
 import re
 import signal
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import socketserver
+import threading
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+# Each way, every field ends with a zero byte; a request ends with a field that is END.
+PROGRAM = r"""#!/bin/bash
+exec 3<>/dev/tcp/127.0.0.1/{port} || exit
+printf '%s\0' $PPID "$CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR" {name} "$@" END >&3
+for field in output errors status; do IFS= read -r -d '' $field <&3; done
+printf %s "$output"; printf %s "$errors" >&2; exit "${{status:-1}}"
+"""
 EMPTY: dict[str, Any] = {
     "machines": {},
     "others": [],
@@ -26,34 +36,59 @@ EMPTY: dict[str, Any] = {
     "refuse_once": [],  # patterns of commands that fail the first time
     "unseen": [],  # [pattern of lists, why they lack everything]: exit status 0, and a warning
     "accounts": {},  # in which each program works now, if not the one that all begin with
-    "kill_at": 0,
+    "kill_at": 0,  # number of a command, negative for before it is carried out; or how the command begins
     "kill_all": False,  # not only gossip, but the shell, too, that it has left two orders to
 }
 
 
-@contextmanager
-def opened(folder: Path) -> Iterator[dict[str, Any]]:
-    """The content of cloud.json, written back at the end. One process at a time."""
-    with (folder / "cloud.json").open("a+") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        file.seek(0)
-        state = json.loads(file.read() or "null") or json.loads(json.dumps(EMPTY))
-        yield state
-        file.seek(0)
-        file.truncate()
-        json.dump(state, file)
+class RefusedError(Exception):
+    """The program prints this, and fails."""
 
 
-def install(folder: Path) -> Path:
-    """Make the three programs, and an ssh that reaches nobody. Returns the folder for PATH."""
-    programs = folder / "bin"
-    programs.mkdir(parents=True)
-    for name in ("gcloud", "aws", "az"):
-        (programs / name).write_text(f'#!/bin/sh\nexec {sys.executable} -I -S {__file__} {name} {folder} "$@"\n')
-        (programs / name).chmod(0o755)
-    (programs / "ssh").write_text("#!/bin/sh\necho 'ssh: connect to host: Connection refused' >&2\nexit 255\n")
-    (programs / "ssh").chmod(0o755)
-    return programs
+class Programs(socketserver.TCPServer):
+    """Answers the commands that PROGRAM passes on, one at a time and with `lock` held."""
+
+    request_queue_size = 64
+
+    def __init__(self, run: Callable[[int, str, list[str], bool], tuple[str, str, int]], port: int = 0) -> None:
+        """run: as `call` below, without its state."""
+        super().__init__(("127.0.0.1", port), socketserver.BaseRequestHandler)
+        self._run, self.lock = run, threading.Lock()
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        asked = b""
+        while not asked.endswith(b"\0END\0") and (more := request.recv(1 << 16)):
+            asked += more
+        caller, allows_partial, name, *words = asked.decode().split("\0")[:-2]
+        with self.lock:
+            fields = self._run(int(caller), name, words, allows_partial != "false")
+        request.sendall("".join(f"{field}\0" for field in fields).encode())
+
+
+class Clouds(Programs):
+    """Hold `lock` to read or change `state`."""
+
+    def __init__(self) -> None:
+        self.state = copy.deepcopy(EMPTY)
+        super().__init__(functools.partial(call, self.state))
+
+
+@contextlib.contextmanager
+def clouds(programs: Path) -> Iterator[Clouds]:
+    """Puts the three programs, and an ssh that reaches nobody, into a new folder for PATH."""
+    with Clouds() as server:
+        texts = {name: PROGRAM.format(name=name, port=server.server_address[1]) for name in ("gcloud", "aws", "az")}
+        texts["ssh"] = "#!/bin/sh\necho 'ssh: connect to host: Connection refused' >&2\nexit 255\n"
+        texts["sleep"] = "#!/bin/sh\n"  # between the tries of an order
+        programs.mkdir()
+        for name, text in texts.items():
+            (programs / name).write_text(text)
+            (programs / name).chmod(0o755)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
 
 
 def after(words: list[str], option: str) -> str:
@@ -64,19 +99,6 @@ def after(words: list[str], option: str) -> str:
         if word.startswith(f"{option}="):
             return word.partition("=")[2]
     return ""
-
-
-def fail(text: str) -> None:
-    print(text, file=sys.stderr)
-    sys.exit(1)
-
-
-def leave_out(why: str) -> None:
-    """What gcloud does where it may not see all: it prints the rest, and fails only if it was told to."""
-    print("[]")
-    if os.environ.get("CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR") == "false":
-        fail(f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {why}\n")
-    print(f"WARNING: Some requests did not succeed.\n - {why}\n", file=sys.stderr)
 
 
 def ordered(name: str, words: list[str]) -> tuple[str, dict[str, Any]]:
@@ -97,33 +119,29 @@ def ordered(name: str, words: list[str]) -> tuple[str, dict[str, Any]]:
     return title, {"cloud": name, "label": label, "place": place, "spot": "spot" in line.lower(), "ends": ends}
 
 
-def answer(name: str, words: list[str], state: dict[str, Any]) -> None:
-    """Carry out one command, and print what the cloud would."""
+def answer(name: str, words: list[str], state: dict[str, Any]) -> str:
+    """Carry out one command, and return what its program would print. Raises RefusedError."""
     machines, others, line = state["machines"], state["others"], " ".join(words)
     account = state["accounts"].get(name, "ours")
     mine = {key: one for key, one in machines.items() if one["cloud"] == name and account == "ours"}
     if name == "aws" and not after(words, "--region"):
-        fail('You must specify a region. You can also configure your region by running "aws configure".')
+        raise RefusedError('You must specify a region. You can also configure your region by running "aws configure".')
     if re.match("config get-value core/project|sts get-caller-identity|account show", line):
-        print(json.dumps(account))
-    elif re.match("compute instances create|ec2 run-instances|vm create", line):
+        return json.dumps(account)
+    if re.match("compute instances create|ec2 run-instances|vm create", line):
         title, machine = ordered(name, words)
         if title in machines and name != "aws":
-            fail(f"ERROR: The resource 'projects/p/zones/z/instances/{title}' already exists")
+            raise RefusedError(f"ERROR: The resource 'projects/p/zones/z/instances/{title}' already exists")
         machines[title] = machine
     elif line.startswith("vm auto-shutdown"):
         if after(words, "--name") not in machines:
-            fail("ERROR: (ResourceNotFound) The machine was not found.")
+            raise RefusedError("ERROR: (ResourceNotFound) The machine was not found.")
         machines[after(words, "--name")]["ends"] = True
     elif re.match("compute instances list|ec2 describe-instances|vm list", line):
         if name == "az" and not (account == "ours" and [one for one in others if one.startswith("az group")]):
-            fail("ERROR: (ResourceGroupNotFound) Resource group could not be found.")
-        for pattern, why in state["unseen"]:
-            if re.search(pattern, name):
-                leave_out(why)
-                return
+            raise RefusedError("ERROR: (ResourceGroupNotFound) Resource group could not be found.")
         place = after(words, "--region") or after(words, "--zones")
-        print(json.dumps(listing(name, {key: one for key, one in mine.items() if place in ("", one["place"])})))
+        return json.dumps(listing(name, {key: one for key, one in mine.items() if place in ("", one["place"])}))
     elif re.match("compute instances delete|ec2 terminate-instances|vm delete", line):
         for title in mine:
             if title in words:
@@ -131,7 +149,7 @@ def answer(name: str, words: list[str], state: dict[str, Any]) -> None:
     elif " create" in line and not re.match("network nsg rule", line):
         thing = f"{name} {words[0]} {after(words, '--group-name') or after(words, '--name') or words[3]}"
         if thing in others and name != "az":
-            fail(
+            raise RefusedError(
                 {"aws": "(InvalidGroup.Duplicate): already there"}.get(
                     name, f"ERROR: The resource '{thing}' already exists"
                 )
@@ -139,12 +157,13 @@ def answer(name: str, words: list[str], state: dict[str, Any]) -> None:
         state["others"] = sorted({*others, thing})
     elif " delete" in line:
         if name == "aws" and mine:
-            fail("(DependencyViolation): resource has a dependent object")
+            raise RefusedError("(DependencyViolation): resource has a dependent object")
         state["others"] = (
             [one for one in others if not one.startswith(name)]
             if name == "az"
             else [one for one in others if not (one.startswith(name) and one.split()[-1] in words)]
         )
+    return ""
 
 
 def listing(name: str, machines: dict[str, Any]) -> Any:
@@ -185,9 +204,8 @@ def listing(name: str, machines: dict[str, Any]) -> Any:
     ]
 
 
-def kill(and_its_shell: bool) -> None:
+def kill(caller: int, and_its_shell: bool) -> None:
     """End the gossip that has called us, itself or by a shell."""
-    caller = os.getppid()
     _, name, _, above, *_ = Path(f"/proc/{caller}/stat").read_text().split()
     is_shell = name == "(sh)"
     os.kill(int(above) if is_shell else caller, signal.SIGKILL)
@@ -195,25 +213,31 @@ def kill(and_its_shell: bool) -> None:
         os.kill(caller, signal.SIGKILL)
 
 
-def main(name: str, folder: str, *words: str) -> None:
-    with opened(Path(folder)) as state:
-        state["commands"].append([name, *words])
-        is_last = len(state["commands"]) == abs(state["kill_at"])
-        if is_last and state["kill_at"] < 0:  # before the cloud has done anything
-            kill(state["kill_all"])
-            return
+def call(state: dict[str, Any], caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
+    """(output, errors, exit status) of one command, with whatever the test wants to go wrong."""
+    line = " ".join([name, *words])
+    state["commands"].append([name, *words])
+    at = state["kill_at"]
+    is_last = line.startswith(at) if isinstance(at, str) else len(state["commands"]) == abs(at)
+    try:
+        if is_last and isinstance(at, int) and at < 0:  # before the cloud has done anything
+            return "", "", 0
         for pattern, text in state["refusals"]:
-            if re.search(pattern, " ".join([name, *words])):
-                fail(text)
-        refused = [pattern for pattern in state["refuse_once"] if re.search(pattern, " ".join([name, *words]))]
-        state["refuse_once"] = [pattern for pattern in state["refuse_once"] if pattern not in refused]
-        if not refused:
-            answer(name, list(words), state)
+            if re.search(pattern, line):
+                raise RefusedError(text)
+        for pattern in state["refuse_once"]:
+            if re.search(pattern, line):
+                state["refuse_once"].remove(pattern)
+                raise RefusedError("ERROR: (ServiceUnavailable) later")
+        if state["unseen"] and line.startswith("gcloud compute instances list"):
+            # gcloud prints what it may see, and fails only if it was told to.
+            if allows_partial:
+                return "[]", f"WARNING: Some requests did not succeed.\n - {state['unseen']}\n", 0
+            why = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['unseen']}\n"
+            return "[]", why, 1
+        return answer(name, words, state), "", 0
+    except RefusedError as error:
+        return "", f"{error}\n", 1
+    finally:
         if is_last:
-            kill(state["kill_all"])
-    if refused:  # only now, so that it is remembered
-        fail("ERROR: (ServiceUnavailable) later")
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+            kill(caller, state["kill_all"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import shlex
@@ -10,15 +11,18 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from namespaces import Machine, machines
-from processes import ONE_THREAD, patient, wait_until
+from processes import ONE_THREAD, patient, spec_text, wait_until
 
+from gossip.deploy.ssh.remote.folders import Home
+from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 from gossip.kernels.compiling import SOURCES
 from gossip.observe import read_events
 
@@ -26,15 +30,42 @@ CHECKOUT = Path(__file__).parents[2]
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 # The installed dependencies of the Python that runs the tests: there is no network to fetch them by.
 OFFLINE = ("--system-site-packages", "--python", sys.executable)
+SITE = Path(__file__).with_name("lab_site")  # for PYTHONPATH
+NAME = "digits"  # of the experiment, and so of the deployment
+
+
+def write_spec(folder: Path, shards: int) -> Path:
+    """An endless run with a checkpoint every second."""
+    text = spec_text(data_shards=shards, train_warmup=0.0, node_checkpoint_every_s=1, node_threads=1)
+    path = folder / f"{NAME}.toml"
+    path.write_text(text.replace('name = "test"', f'name = "{NAME}"'))
+    return path
+
+
+@functools.cache
+def _stamp() -> str:
+    """What `up` with OFFLINE leaves on a host once it has installed this checkout there."""
+    with tempfile.TemporaryDirectory() as folder:
+        wheel = fingerprint(make_wheel(Path(folder)))
+    return json.dumps({"wheel": wheel, "wheelhouse": [], "system_site_packages": True, "python": sys.executable})
+
+
+def preinstall(home: Path, label: str, name: str = NAME) -> None:
+    """As if `up` had installed gossip for this host, which takes seconds: its Python is that of the tests."""
+    there = Home(str(home / ".gossip" / name / label))
+    there.python.parent.mkdir(parents=True)
+    there.python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
+    there.python.chmod(0o755)
+    there.stamp.write_text(_stamp())
 
 
 class LabMachine:
     """A machine with sshd at port 22, where `root` has a home folder of this machine's own."""
 
     def __init__(
-        self, machine: Machine, folder: Path, authorized_keys: Path, kernels: Path, host_key: str = ""
+        self, machine: Machine, folder: Path, authorized_keys: Path, host_key: str = "", variables: str = ""
     ) -> None:
-        """kernels: compiled ones, for all machines: they are one, after all. host_key: "" makes one."""
+        """host_key: "" makes one. variables: more for every login, as NAME=VALUE NAME=VALUE."""
         self.machine, self.ip = machine, machine.ip
         self.home, self._log = folder / "home", folder / "sshd.log"
         if host_key:
@@ -46,26 +77,30 @@ class LabMachine:
         config.write_text(
             f"HostKey {folder}/host_key\nPidFile none\nAuthorizedKeysFile {authorized_keys}\nStrictModes no\n"
             "PermitRootLogin prohibit-password\nPasswordAuthentication no\nKbdInteractiveAuthentication no\nUsePAM no\n"
-            f"SetEnv HOME={self.home} NUMBA_CACHE_DIR={kernels}\n"
+            f"SetEnv HOME={self.home} {variables}\n"
         )
         assert SSHD is not None
         with self._log.open("wb") as log:
             self.sshd = subprocess.Popen([*machine.prefix, SSHD, "-D", "-e", "-f", config], stdout=log, stderr=log)
 
     def wait_for_sshd(self) -> None:
-        def look() -> bool:
+        def is_listening() -> bool:
             assert self.sshd.poll() is None, self._log.read_text()
             return "Server listening" in self._log.read_text()
 
-        wait_until(look, 10.0, f"sshd listens on {self.ip}")
+        wait_until(is_listening, 10.0, f"sshd listens on {self.ip}")
 
     def end_sshd(self) -> None:
         """The listener and the connections it has: from now on nobody can ask this machine anything."""
         pids = subprocess.run(["ip", "netns", "pids", self.machine.name], check=True, capture_output=True, text=True)
         for pid in pids.stdout.split():
-            if Path(f"/proc/{pid}/comm").read_text().startswith("sshd"):
-                os.kill(int(pid), signal.SIGKILL)
+            with contextlib.suppress(OSError):  # it has just ended
+                if Path(f"/proc/{pid}/comm").read_text().startswith("sshd"):
+                    os.kill(int(pid), signal.SIGKILL)
         self.sshd.wait()
+
+    def preinstall(self, name: str = NAME) -> None:
+        preinstall(self.home, self.ip, name)
 
     def forget_tickets(self) -> None:
         """As if those printed so far were too old to use."""
@@ -84,8 +119,28 @@ class LabMachine:
 
     def events(self, node: str, name: str) -> list[dict[str, Any]]:
         """Its events of this name, as they lie there."""
-        (path,) = self.home.glob(f".gossip/*/*/nodes/{node}/run/events.jsonl")
-        return [event for event in read_events(path) if event["event"] == name]
+        paths = self.home.glob(f".gossip/*/*/nodes/{node}/run/events.jsonl")
+        return [event for path in paths for event in read_events(path) if event["event"] == name]
+
+    def reported(self, node: str) -> dict[str, Any]:
+        """The last status event of its present process; {} before the first. Far cheaper than `status`."""
+        starts, reports = self.events(node, "started"), self.events(node, "status")
+        return reports[-1] if starts and reports and reports[-1]["t"] >= starts[-1]["t"] else {}
+
+
+def wait_for_members(**host_of: LabMachine) -> None:
+    """Until each of these nodes trains, and counts exactly so many members."""
+
+    def have_met() -> bool:
+        reports = [host.reported(node) for node, host in host_of.items()]
+        return all((one.get("phase"), one.get("members")) == ("training", len(host_of)) for one in reports)
+
+    poll(have_met, f"{', '.join(host_of)} are one swarm")
+
+
+def poll(is_true: Callable[[], Any], what: str) -> Any:
+    """`wait_until` for a condition that reads whole logs, or starts a process."""
+    return wait_until(lambda: is_true() or time.sleep(0.2), 90.0, what)
 
 
 class Laboratory:
@@ -94,7 +149,8 @@ class Laboratory:
     def __init__(self, user: Machine, hosts: list[LabMachine], folder: Path, key: Path) -> None:
         self.user, self.hosts, self.folder = user, hosts, folder
         self.spare: list[Machine] = []
-        self.kernels = folder / "kernels"
+        # All machines share compiled kernels and prepared data.
+        self.variables = f"NUMBA_CACHE_DIR={folder}/kernels GOSSIP_CACHE={folder}/cache PYTHONPATH={SITE}"
         self.environment: dict[str, str] = {}  # of the user's commands, besides the usual
         self._ssh = [
             f"IdentityFile={key}",
@@ -130,7 +186,7 @@ class Laboratory:
             stderr=subprocess.STDOUT,
             env=os.environ
             | ONE_THREAD
-            | {"GOSSIP_DEPLOY_STATE": str(self.folder / "state"), "COLUMNS": "100"}
+            | {"GOSSIP_DEPLOY_STATE": str(self.folder / "state"), "COLUMNS": "100", "PYTHONPATH": str(SITE)}
             | self.environment,
             start_new_session=True,
         )
@@ -174,7 +230,7 @@ def laboratory(
         others, unused = others[:count], others[count:]
         Path("/run/sshd").mkdir(exist_ok=True)  # where sshd gives its privileges up
         key, other_key = make_key(folder / "user_key"), make_key(folder / "other_key")
-        hosts, kernels = [], folder / "kernels"
+        lab, kernels = Laboratory(user, [], folder, key), folder / "kernels"
         half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")  # by a test that runs at the same time
         compiled = CHECKOUT / "gossip" / "kernels" / "__pycache__"
         shutil.copytree(compiled, kernels / f"gossip-{SOURCES[:16]}", ignore=half_written)
@@ -184,10 +240,9 @@ def laboratory(
             if number in small_disks:
                 stack.enter_context(_small_disk(home))
             known = other_key if number in strangers else key
-            hosts.append(LabMachine(machine, home.parent, known.with_suffix(".pub"), kernels))
-        for host in hosts:
+            lab.hosts.append(LabMachine(machine, home.parent, known.with_suffix(".pub"), variables=lab.variables))
+        for host in lab.hosts:
             host.wait_for_sshd()
-        lab = Laboratory(user, hosts, folder, key)
         lab.spare = unused
         yield lab
 

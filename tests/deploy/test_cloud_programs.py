@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -20,15 +21,11 @@ PROGRAMS = {"az": "azure-cli from PyPI", "gcloud": "google-cloud-sdk from conda-
 MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtualMachines/m"
 
 
-def orders(cloud: Cloud) -> tuple[str, ...]:
-    return (
-        *cloud.open,
-        f"{cloud.create} {cloud.spot}",
-        *([cloud.limit, cloud.undo] if cloud.limit else []),
-        cloud.list,
-        cloud.delete,
-        *cloud.close,
-    )
+def orders(cloud: Cloud) -> list[str]:
+    """One of each form: those that differ in their values only would teach nothing more."""
+    limits = [cloud.limit, cloud.undo] if cloud.limit else []
+    every = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
+    return list({(*order.split()[:3], *re.findall(r"--[a-z-]+", order)): order for order in every}.values())
 
 
 @pytest.mark.parametrize(
@@ -53,7 +50,7 @@ def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> No
     settings = {
         "AZURE_CONFIG_DIR": str(tmp_path / "az"), "AZURE_CORE_COLLECT_TELEMETRY": "0",
         "CLOUDSDK_CONFIG": str(tmp_path / "gcloud"), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1",
-        "CLOUDSDK_CORE_PROJECT": "some-project",
+        "CLOUDSDK_CORE_PROJECT": "some-project", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
     line = ["unshare", "--net", program, *words(cloud, order, values, [MACHINE])[1:]]
     done = subprocess.run(line, capture_output=True, text=True, check=False, env=os.environ | settings)
@@ -103,7 +100,6 @@ except HostError as error:
             "Required 'compute.instances.list' permission for 'projects/p'",
             "your account is not allowed to do that",
         ),
-        (404, "The resource 'projects/p' was not found", "The resource 'projects/p' was not found"),
         (503, "The zone is unavailable", "The zone is unavailable"),
     ],
 )

@@ -147,8 +147,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
 
 
 @pytest.mark.xdist_group("image")
-@pytest.mark.slow
-@pytest.mark.root
+@pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_the_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
     """Built from this checkout, and run with nothing but a volume: no root, no network, no file written elsewhere."""
@@ -161,8 +160,7 @@ def test_the_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
 
 
 @pytest.mark.xdist_group("image")
-@pytest.mark.slow
-@pytest.mark.root
+@pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_a_container_that_is_stopped_goes_on_as_who_it_was(image: Image, tmp_path: Path) -> None:
     """Engines send SIGTERM to process 1 and grant ten seconds. Then the same command is run with the same volume."""
@@ -192,8 +190,7 @@ def test_a_container_that_is_stopped_goes_on_as_who_it_was(image: Image, tmp_pat
 
 
 @pytest.mark.xdist_group("image")
-@pytest.mark.slow
-@pytest.mark.root
+@pytest.mark.soak
 def test_a_container_that_has_not_begun_ends_when_told(image: Image, tmp_path: Path) -> None:
     """Process 1 gets no signal that it does not handle: an engine would wait in vain, and kill it."""
     volume = image.new_volume(tmp_path)

@@ -41,7 +41,7 @@ class Metadata(BaseHTTPRequestHandler):
 def metadata() -> Iterator[str]:
     Metadata.announced = b""
     server = HTTPServer(("127.0.0.1", 0), Metadata)
-    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     yield f"http://127.0.0.1:{server.server_port}/"
     server.shutdown()
@@ -72,13 +72,13 @@ def test_nodes_leave_in_order_when_their_machine_is_taken_away(
     """Amazon's, Google's and Azure's notice. Nodes of other folders are none of its business."""
     node, other = node_in(tmp_path / "ours"), node_in(tmp_path / "theirs")
     notice = asdict(Notice(metadata, "terminate|TRUE|Preempt"))
-    settings = {"folder": str(tmp_path / "ours"), "ends_at": time.time() + 1e6, "idle_s": 1.0, "powers_off": True}
+    settings = {"folder": str(tmp_path / "ours"), "ends_at": time.time() + 1e6, "idle_s": 0.2, "powers_off": True}
     try:
         thread, ended = watched(settings | {"notice": notice}, monkeypatch)
         assert node.poll() is None
         Metadata.announced = words_of_cloud.encode()
         assert node.wait(20) != 0
-        thread.join(20)  # and a second without a node later it ends the machine
+        thread.join(20)  # and after a moment without a node it ends the machine
         assert ended == ["off"] and other.poll() is None
     finally:
         for process in (node, other):

@@ -55,8 +55,10 @@ def test_what_listens_on_the_login_node_alone_stays_its_own(port: int) -> None:
 def test_a_node_outlives_the_proxy(port: int, tmp_path: Path) -> None:
     """Refused by it, or without it, a link just ends. (The login node may be restarted at any time.)"""
     own = f"127.0.0.1:{port}"
-    for detours in (ProxyClient("127.0.0.1", port, password_of(SECRET)), ProxyClient("127.0.0.1", 1, "")):
-        host, _, number = detours.lead(own).partition(":")
-        assert detours.lead(own) == f"{host}:{number}"
-        with socket.create_connection((host, int(number)), 10) as connection:
-            assert connection.recv(64) == b""
+    with socket.socket() as gone:
+        gone.bind(("127.0.0.1", 0))  # and does not listen
+        for detours in (ProxyClient("127.0.0.1", port, password_of(SECRET)), ProxyClient(*gone.getsockname(), "")):
+            host, _, number = detours.lead(own).partition(":")
+            assert detours.lead(own) == f"{host}:{number}"
+            with socket.create_connection((host, int(number)), 10) as connection:
+                assert connection.recv(64) == b""

@@ -71,6 +71,12 @@ def test_a_node_in_the_background_starts_all_the_same(
 # -- On a machine of its own, with the real systemd ------------------------------------------------------
 
 PACKAGES = "systemd,dbus-user-session,libpam-systemd,polkitd,openssh-server,python3"
+# No apt, no manuals, and no waiting for the disk.
+LEAN = (
+    "--variant=essential",
+    "--dpkgopt=force-unsafe-io",
+    *(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "info", "locale", "man")),
+)
 BOOT = """
 mount --bind "$1" "$1" && cd "$1" || exit 1
 mount -t proc proc proc && mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup || exit 1
@@ -128,7 +134,7 @@ def box(tmp_path: Path) -> Iterator[Box]:
         pytest.skip("needs control groups, version 2")
     root, group = tmp_path / "root", groups / f"gossip-test-{os.getpid()}"
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]  # of this machine: it has the keys for it
-    made = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", release, str(root)]
+    made = ["mmdebstrap", "--quiet", *LEAN, f"--include={PACKAGES}", release, str(root)]
     if (done := subprocess.run(made, capture_output=True, text=True, check=False)).returncode:
         pytest.skip(f"no Debian to be had: {done.stderr.splitlines()[-1]}")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)

@@ -1,56 +1,76 @@
-"""One swarm on a lab machine, a cluster and rented machines, of which a third dies."""
+"""One swarm on a lab machine, in a Slurm cluster, and on a machine that the real aws orders from moto."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 from cluster import slurm
-from datacentre import datacentre, kill_all
-from laboratory import laboratory
-from processes import spec_text, wait_until
+from datacentre import datacentre
+from laboratory import laboratory, poll, preinstall, wait_for_members, write_spec
+from namespaces import firewall
+from processes import is_running
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_a_third_of_a_mixed_swarm_dies(tmp_path: Path) -> None:
-    """A rented machine and one of the cluster are gone without a word: the other four train on, and end with one model.
+def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
+    """The cluster's compute node reaches only its login node. The rented machine is taken away, and replaced.
 
-    That it is as good as without the deaths is played in tests/system/test_churn.py.
+    Then `down` gives it back, `up` goes on where all stood, the run ends with one model, and nothing is left.
     """
-    spec = tmp_path / "digits.toml"
-    text = spec_text(data_shards=6, train_warmup=0.0, node_checkpoint_every_s=5)
-    spec.write_text(text.replace('name = "test"', 'name = "digits"'))
-    with laboratory(tmp_path, 4, spare=2) as lab, datacentre(lab) as cloud:
-        lab_machine, login, *others = lab.hosts
-        with slurm(tmp_path / "slurm", login.machine, [host.machine for host in others]) as cluster:
+    with laboratory(tmp_path, 2, spare=4) as lab:
+        (lab_machine, login), compute = lab.hosts, lab.spare.pop()
+        lab_machine.preinstall()
+        preinstall(login.home, f"slurm_{login.ip}")
+        near = f"{{ {login.ip}, {compute.ip}, 127.0.0.1 }}"
+        firewall(compute, f"ip saddr != {near} drop", f"ip daddr != {near} drop")
+        with datacentre(lab) as cloud, slurm(tmp_path / "slurm", login.machine, [compute]) as cluster:
             login.home.joinpath(".bashrc").write_text(f"export SLURM_CONF={cluster.configuration}\n")
-            hosts = lab.hostfile(
-                f"{lab_machine.ip} slots=2",
-                f"slurm:{login.ip} count=2 cpus=4 hours=1",
-                "aws:eu-central-1 count=2 type=c7a.large hours=1 price=0.1",
-            )
-            lab.swarm(*lab.up_words(spec, hosts), "--yes")
-            wait_until(lambda: [n["members"] for n in lab.nodes().values()] == 6 * [6], 60.0, "six are one swarm")
-            cloud.pull_the_plug(next(iter(cloud.machines)))
-            kill_all(others[1].machine)
+            rental = "aws:eu-central-1 type=c7a.large spot hours=2 price=0.04"
+            hosts = lab.hostfile(lab_machine.ip, f"slurm:{login.ip} hours=1", rental)
+            up = [*lab.up_words(write_spec(tmp_path, 3), hosts), "--yes"]
 
-            def left(after: int = 0) -> list[int] | None:
-                """Steps of those that count four members. Slurm takes minutes to see that a machine is gone."""
-                nodes = lab.nodes(status=1).values()
-                steps = [node["step"] for node in nodes if node.get("members") == 4]
-                return steps if len(steps) == 4 and min(steps) > after else None
+            def wait_for_all() -> dict[str, int]:
+                """Returns the nodes' steps."""
+                (rented,) = cloud.machines.values()
+                host_of = {"n0": lab_machine, "n1": login, "n2": rented}
+                wait_for_members(**host_of)
+                return {node: host.reported(node)["step"] for node, host in host_of.items()}
 
-            steps = wait_until(left, 60.0, "four are left, and know it")
-            wait_until(lambda: left(after=max(steps)), 60.0, "they train on")
+            assert "0.08 at most" in lab.swarm(*up)
+            wait_for_all()
+            (record,) = login.home.glob(".gossip/*/*/forwarder.json")
+            forwarder = json.loads(record.read_text())["pid"]
+
+            cloud.aws("ec2", "terminate-instances", "--region", "eu-central-1", "--instance-ids", *cloud.machines)
+            wait_for_members(n0=lab_machine, n1=login)
+            assert lab.nodes(status=1)["n2"]["state"] == "gone"
+            assert "1 machine to rent" in lab.swarm(*up)
+            wait_for_all()
+
+            lab.swarm("down")
+            assert cloud.listed() == 0
+            assert cluster.jobs() == [] and not is_running(forwarder) and not record.exists()
+            left = lab.nodes()
+            assert {node["state"] for node in left.values()} == {"left"}  # the rented one too
+            assert "of 3 models" in lab.swarm("collect", str(tmp_path / "got"))
+            assert not [path for path in (tmp_path / "got").rglob("*") if path.name in ("node.key", "swarm.json")]
+
+            lab.swarm(*up)
+            assert all(step >= left[node]["step"] for node, step in wait_for_all().items())
+            (rented,) = cloud.machines.values()
+            assert rented.events("n2", "restored")
             lab.swarm("stop")
 
-            def accuracies() -> list[float] | None:
-                nodes = lab.nodes(status=1).values()
-                found = [node["accuracy"] for node in nodes if node["state"] == "finished"]
-                return found if len(found) == 4 else None
+            def results() -> list[float] | None:
+                host_of = {"n0": lab_machine, "n1": login, "n2": rented}
+                ends = [host.events(node, "finished")[-1] for node, host in host_of.items()]
+                return [end["accuracy"] for end in ends] if {end["outcome"] for end in ends} == {"finished"} else None
 
-            ends = wait_until(accuracies, 60.0, "the run is over")
-            assert min(ends) > 0.9 and max(ends) - min(ends) < 0.01, ends
-            lab.swarm("down", "--purge", status=1)
+            accuracies = poll(results, "the run is over")
+            assert min(accuracies) > 0.9 and max(accuracies) - min(accuracies) < 0.01, accuracies
+            lab.swarm("down", "--purge")
             assert cloud.listed() == 0
+            assert "gossip-digits" not in cloud.aws("ec2", "describe-security-groups", "--region", "eu-central-1")

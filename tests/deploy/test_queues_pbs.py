@@ -31,7 +31,7 @@ import os, signal, sys, time
 number = os.environ["GOSSIP_NODE"]
 def leave(*_):
     signal.signal(signal.SIGURG, signal.SIG_IGN)
-    time.sleep(0.5)
+    time.sleep(0.2)
     open(number + ".saved", "w").close()
     sys.exit()
 open(number + ".told", "w").write(sys.stdin.read())
@@ -71,6 +71,7 @@ def calls(home: QueueHome, name: str) -> list[list[str]]:
     return [call for call in map(json.loads, lines) if call[0] == name]
 
 
+@pytest.mark.slow
 def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
     """Two run, one waits; `up` again submits none; `down` has the two leave and save, and deletes the third."""
     start_jobs(home, request("n0", "n1"))
@@ -100,6 +101,7 @@ def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
     assert list((home.nodes / "n0" / "run" / "checkpoints").iterdir())
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
     home.path.joinpath("deaf").touch()
     start_jobs(home, request("n0"))
@@ -128,6 +130,7 @@ def job(home: QueueHome) -> Iterator[QueuedNode]:
     stop_jobs(home, {"goodbye_s": 20.0, "purge": True})
 
 
+@pytest.mark.slow
 def test_a_job_ends_itself_in_time_and_submits_the_next(
     home: QueueHome, job: QueuedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

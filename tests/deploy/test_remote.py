@@ -151,14 +151,15 @@ fi
         assert len((tmp_path / "asked").read_text().split()) == 4
 
 
+@pytest.mark.slow
 def test_only_so_many_log_in_at_once(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind one jump host, whose sshd turns the eleventh away."""
     monkeypatch.setattr(ssh_module, "CONNECTING_MAX", 2)
     monkeypatch.setattr(ssh_module, "LOGIN_SLOT_WITHIN_S", 60.0)  # on a busy machine a login takes seconds
     log = tmp_path / "logins"
     ssh = connect(f"echo 1 >> {log}; {sys.executable} -c ''; echo -1 >> {log}\n{HERE}")
-    with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda _: call(ssh, "probe"), range(8)))
+    with ThreadPoolExecutor(5) as pool:
+        answers = list(pool.map(lambda _: call(ssh, "probe"), range(5)))
     assert all(answer["nodes"] == [] for answer in answers)
     assert max(accumulate(map(int, log.read_text().split()))) == 2
 

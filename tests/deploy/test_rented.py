@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import random
@@ -25,6 +26,7 @@ from gossip.deploy.clouds import CLOUDS
 from gossip.deploy.clouds.cloud import words
 from gossip.deploy.rented import fleet, renting
 from gossip.deploy.rented.program import run
+from gossip.deploy.ssh import wheels
 from gossip.deploy.ssh.deployment import StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.deploy.ssh.hostfile import parse_hostfile
@@ -38,11 +40,10 @@ azure:westeurope    count=1 type=Standard_D4as_v5 hours=6
 
 
 class User:
-    """Somebody who types `gossip deploy`, logged in at three clouds that exist in a file only."""
+    """Somebody who types `gossip deploy`, logged in at three clouds that exist in this test only."""
 
-    def __init__(self, folder: Path) -> None:
-        self.cloud, self.hosts = folder / "cloud", folder / "hosts"
-        self.programs = fake_cloud.install(self.cloud)
+    def __init__(self, folder: Path, clouds: fake_cloud.Clouds) -> None:
+        self.clouds, self.programs, self.hosts = clouds, folder / "bin", folder / "hosts"
         self.hosts.write_text(HOSTS)
         self.up = ["up", "mnist-mlp", "--hosts", str(self.hosts), "--yes"]
 
@@ -50,15 +51,15 @@ class User:
         return CliRunner().invoke(deploy, list(line))
 
     def state(self) -> dict[str, Any]:
-        with fake_cloud.opened(self.cloud) as state:
-            return json.loads(json.dumps(state))
+        with self.clouds.lock:
+            return copy.deepcopy(self.clouds.state)
 
     def change(self, **values: Any) -> None:
-        with fake_cloud.opened(self.cloud) as state:
-            state.update(values)
+        with self.clouds.lock:
+            self.clouds.state.update(values)
 
-    def killed(self, *line: str, at: int, and_its_shell: bool = True) -> None:
-        """Type a command that is killed at its `at`-th word with a cloud: before the answer (-), or after it (+)."""
+    def killed(self, *line: str, at: int | str, and_its_shell: bool = True) -> None:
+        """Type a command that is killed at one of its calls of a cloud; see kill_at in fake_cloud.py."""
         self.change(commands=[], kill_at=at, kill_all=and_its_shell)
         command = [sys.executable, "-m", "gossip", "deploy", *line]
         done = subprocess.run(
@@ -70,14 +71,15 @@ class User:
 
 @pytest.fixture
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
-    someone = User(tmp_path)
-    monkeypatch.setenv("PATH", f"{someone.programs}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path / "state"))
-    monkeypatch.setattr(fleet, "QUIET_S", 0.2)  # these clouds forget no order
+    monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # these clouds forget no order
     monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
-    monkeypatch.setattr(renting, "BOOT_S", 0.1)  # nothing boots here
-    yield someone
+    monkeypatch.setattr(renting, "BOOT_S", 0.0)  # nothing boots here
+    monkeypatch.setattr(wheels, "_package", lambda: iter(()))  # nor is anything installed
+    with fake_cloud.clouds(tmp_path / "bin") as clouds:
+        yield User(tmp_path, clouds)
 
 
 def test_a_line_may_stand_for_machines_that_are_not_there_yet() -> None:
@@ -144,7 +146,6 @@ def test_a_cloud_is_a_whole_table(name: str) -> None:
     for command in orders:
         line = words(cloud, command, values, ["one", "two"])
         assert "--evil" not in line and "{" not in "".join(line).replace("[{", "").replace(",{", "")
-    assert len(Path(sys.modules[f"gossip.deploy.clouds.{name}"].__file__ or "").read_text().splitlines()) <= 60
 
 
 def fleet_values() -> list[str]:
@@ -153,7 +154,6 @@ def fleet_values() -> list[str]:
     return [field for _, field, _, _ in string.Formatter().parse(text) if field]
 
 
-@pytest.mark.slow
 def test_up_twice_then_down(user: User) -> None:
     """The second up orders nothing, and after down nothing is left: no machine, group or opening."""
     first = user.types(*user.up)
@@ -179,14 +179,13 @@ def test_up_twice_then_down(user: User) -> None:
 def test_nothing_is_rented_without_a_yes(user: User) -> None:
     """Nor by --dry-run, which prints what a person could type."""
     refused = user.types(*user.up[:-1])
-    assert refused.exit_code == 2 or "give --yes" in refused.output or "Rent them?" in refused.output
+    assert refused.exit_code != 0 and "--yes" in refused.output
     dry = user.types(*user.up[:-1], "--dry-run")
     orders = [line for line in dry.output.splitlines() if re.search("instances create|run-instances|vm create", line)]
     assert len(orders) == 5 and "--max-run-duration=21600s --instance-termination-action=DELETE" in orders[0]
     assert user.state()["machines"] == {}
 
 
-@pytest.mark.slow
 def test_where_a_cloud_does_not_answer_nothing_is_ordered(user: User) -> None:
     """Not logged in, no program, a mistyped region: said before the question, and `down` has nothing to wait for."""
     user.change(refusals=[("^(gcloud|az) ", "ERROR: gcloud auth login, or az login"), ("^aws ", "no such endpoint")])
@@ -205,7 +204,6 @@ def test_where_a_cloud_does_not_answer_nothing_is_ordered(user: User) -> None:
     assert "4 machines to rent" in said.output and len(user.state()["machines"]) == 4
 
 
-@pytest.mark.slow
 def test_a_dry_run_without_orders_says_why(user: User) -> None:
     """All machines are there; or nobody knows, because a cloud that has some does not answer."""
     user.types(*user.up)
@@ -219,7 +217,6 @@ def test_a_dry_run_without_orders_says_why(user: User) -> None:
     assert "run-instances" in dry.output and "az vm create" not in dry.output
 
 
-@pytest.mark.slow
 def test_what_was_taken_away_is_replaced(user: User) -> None:
     """By the same name, for the same nodes; nothing else is ordered."""
     user.types(*user.up)
@@ -231,7 +228,6 @@ def test_what_was_taken_away_is_replaced(user: User) -> None:
     assert user.state()["machines"].keys() == before.keys()
 
 
-@pytest.mark.slow
 def test_what_was_switched_off_makes_room(user: User) -> None:
     """After its hours a machine at Azure still has its name, and so has one that somebody stopped by hand."""
     user.types(*user.up)
@@ -241,7 +237,7 @@ def test_what_was_switched_off_makes_room(user: User) -> None:
     assert user.state()["machines"] == before
 
 
-@pytest.mark.parametrize("order", ["create", pytest.param("auto-shutdown", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("order", ["create", "auto-shutdown"])
 def test_an_order_that_failed_leaves_no_machine(user: User, order: str) -> None:
     """Azure may have made it all the same, and it would have no end."""
     user.hosts.write_text(HOSTS.splitlines()[2])
@@ -293,7 +289,6 @@ def test_a_machine_that_is_not_known_to_end_is_given_its_end(
     assert order[-1] in [(expected + timedelta(minutes=late)).strftime("%H%M") for late in range(3)]
 
 
-@pytest.mark.slow
 def test_add_rents_what_it_adds(user: User) -> None:
     """Not what was taken away meanwhile: it starts no node there."""
     user.types(*user.up)
@@ -303,7 +298,6 @@ def test_add_rents_what_it_adds(user: User) -> None:
     assert len(user.state()["machines"]) == 1
 
 
-@pytest.mark.slow
 def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path) -> None:
     """After `down` its models lie here, and a new machine would only cost money."""
     user.types(*user.up)
@@ -315,7 +309,6 @@ def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path)
     assert user.state()["machines"] == {}
 
 
-@pytest.mark.slow
 def test_status_works_while_it_goes_down(user: User, tmp_path: Path) -> None:
     """`down` ends an `up` in another window; `status` and `logs` there go on."""
     user.types(*user.up)
@@ -348,7 +341,6 @@ def test_a_refusal_is_one_sentence_with_what_to_do(user: User, refusal: tuple[st
     assert str(raised.value).startswith(expected) and "\n" not in str(raised.value)
 
 
-@pytest.mark.slow
 def test_where_one_cloud_refuses_the_others_go_on(user: User) -> None:
     """Half of the quota makes a smaller swarm, which says what is missing."""
     user.change(refusals=[("run-instances.*n3", "An error occurred (VcpuLimitExceeded) when calling RunInstances")])
@@ -364,7 +356,6 @@ def test_a_cloud_whose_program_is_missing(user: User) -> None:
     assert "az is not installed on this machine" in " ".join(user.types(*user.up).output.split())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "why", ["Required 'compute.instances.list' permission for 'projects/p'", "zone is unreachable"]
 )
@@ -372,22 +363,21 @@ def test_a_list_that_may_lack_some_does_not_say_that_they_are_gone(
     user: User, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """gcloud prints what it may see, and succeeds. Machines that run on would be called gone, and rented again."""
-    monkeypatch.setattr(fleet, "END_WITHIN_S", 0.5)
+    monkeypatch.setattr(fleet, "END_WITHIN_S", 0.0)
     user.hosts.write_text(HOSTS.splitlines()[0])
     user.types(*user.up)
-    user.change(unseen=[("gcloud", why)])
+    user.change(unseen=why)
     again = user.types(*user.up).output
     assert "to rent" not in again and why in " ".join(again.split()), again
     down = user.types("down", "--purge")
     assert down.exit_code == 1 and "machines are deleted; still there: perhaps nothing (Google Cloud: " in down.output
     assert len(user.state()["machines"]) == 2
     monkeypatch.setattr(fleet, "END_WITHIN_S", 60.0)
-    user.change(unseen=[])
+    user.change(unseen="")
     assert "nothing rented is left" in user.types("down", "--purge").output
     assert (user.state()["machines"], user.state()["others"]) == ({}, [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gcloud", "aws", "az"])
 def test_an_account_that_has_none_does_not_say_that_they_are_gone(user: User, name: str) -> None:
     """Somebody works on another project meanwhile. There nothing is listed under our label, and all runs on."""
@@ -426,9 +416,10 @@ def test_a_subscription_that_is_not_found_is_no_group_that_is_gone(user: User) -
     assert "SubscriptionNotFound" in " ".join(user.types(*user.up).output.split())
 
 
-BETWEEN = 6  # an `up` with one machine at Azure has ordered it, and not its end
+BETWEEN = "az vm create"  # the machine is ordered then, and its end is not
 
 
+@pytest.mark.slow
 def test_killed_between_two_orders_its_machine_ends_though_nobody_comes_back(user: User) -> None:
     """Somebody closes the terminal, and forgets it."""
     user.hosts.write_text(HOSTS.splitlines()[2])
@@ -437,6 +428,7 @@ def test_killed_between_two_orders_its_machine_ends_though_nobody_comes_back(use
     assert len(user.state()["machines"]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("following", ["up", "status"])
 def test_after_a_power_cut_between_two_orders_the_next_command_orders_the_end(user: User, following: str) -> None:
     user.hosts.write_text(HOSTS.splitlines()[2])

@@ -7,16 +7,19 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 
 
+@pytest.mark.slow
 def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
     """Sources, recipes, experiments, and the command; an older one of the folder is gone."""
     (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
     wheel = make_wheel(tmp_path)
     assert list(tmp_path.glob("*.whl")) == [wheel]
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps", "--no-index"]
-    subprocess.run([*pip, "--target", tmp_path / "there", wheel], check=True)
+    subprocess.run([*pip, "--no-compile", "--target", tmp_path / "there", wheel], check=True)
     code = "import gossip, sys; from gossip.spec import load; print(gossip.__file__, load('mnist-mlp').recipe.name)"
     found = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path / "there", capture_output=True, text=True, check=True
@@ -28,7 +31,8 @@ def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
 def test_the_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
     """Else running swarms would be told that they are out of date."""
     first = make_wheel(tmp_path / "first")
-    assert fingerprint(first) == fingerprint(make_wheel(tmp_path / "second"))
+    second = fingerprint(make_wheel(tmp_path / "second"))
+    assert fingerprint(first) == second
     with zipfile.ZipFile(first, "a") as archive:
         archive.writestr("gossip/new.py", "")
-    assert fingerprint(first) != fingerprint(make_wheel(tmp_path / "second"))
+    assert fingerprint(first) != second

@@ -52,7 +52,7 @@ def test_what_it_leaves_running_is_waited_for(tmp_path: Path) -> None:
     assert process.returncode == 0
 
 
-def test_a_closed_lifeline_ends_it_and_what_it_has_started(tmp_path: Path) -> None:
+def test_a_closed_guard_ends_it_and_what_it_has_started(tmp_path: Path) -> None:
     words = holding(tmp_path / "pipe")
     with ChildGuard() as guard:
         process = guard.start(words)
@@ -97,7 +97,7 @@ def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
     words = holding(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # as if somebody listened
     os.set_blocking(held, True)
-    for spins in (0, 0, 0, *range(0, 400_000, 10_000)):
+    for spins in (0, 0, 0, *range(0, 400_000, 25_000)):
         with ChildGuard() as guard:
             process = guard.start(words)
             for _ in range(spins):

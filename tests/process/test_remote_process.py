@@ -5,18 +5,19 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from processes import is_running, wait_until
 
-from gossip.process.remote_process import line_above
+from gossip.process.remote_process import GONE_S, GRACE_S, LOST, SILENCE_S, line_above
 
 # Debian without bash has a shell without `read -t`; macOS has bash, and no setsid.
 TOOLS = {"Linux": ("bash", "setsid"), "no bash": ("setsid",), "macOS": ("bash",)}
 
 
-@pytest.fixture(params=["Linux", "no bash", pytest.param("macOS", marks=pytest.mark.slow)])
+@pytest.fixture(params=["Linux", "no bash", "macOS"])
 def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """A folder with the programs of such a host."""
     folder = tmp_path / "bin"
@@ -29,9 +30,10 @@ def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return folder
 
 
-def start(tools: Path, command: str) -> subprocess.Popen[str]:
+def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.Popen[str]:
     """As sshd does, by the user's login shell."""
     line = line_above(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
+    line = line.replace(f"-t {SILENCE_S}", f"-t {silence_s}")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.Popen(["/bin/sh", "-c", line], env={"PATH": str(tools)}, text=True, **pipes)
 
@@ -46,16 +48,28 @@ def test_it_ends_as_it_likes(tools: Path) -> None:
     wait_until(lambda: not is_running(int(pid)), 10.0, "nothing is left")
 
 
-@pytest.mark.parametrize("word", ["end\n", ""])
-def test_it_is_told_to_end(tools: Path, word: str) -> None:
-    """By a word, or because nobody listens any more. A child of its shell has time to save something."""
-    saves = "trap 'sleep 1; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
-    process = start(tools, f"sh -c {shlex.quote(saves)}; echo over")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tools", "how"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
+)
+def test_it_is_told_to_end(tools: Path, how: str) -> None:
+    """By a message, or because the connection is closed or dead. A child of its shell has time to save something."""
+    saves = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
+    process = start(tools, f"sh -c {shlex.quote(saves)}; echo over", 2 if how == "silence" else 600)
     assert process.stdin is not None and process.stdout is not None
     pid = int(process.stdout.readline())
-    process.stdin.write("alive\n" + word)
-    process.stdin.flush()
-    if not word:
+    if how == "hang-up":
         process.stdin.close()
-    assert process.wait(20) != 0
+    elif how == "message":
+        process.stdin.write("alive\nend\n")
+        process.stdin.flush()
+    assert process.wait(60) != 0
     assert (tools.parent / "saved").exists() and not is_running(pid)
+
+
+def test_a_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
+    """Else the queue would start the next job there, or the same one again, beside it."""
+    assert GONE_S > SILENCE_S + GRACE_S
+    code = "from gossip.process import remote_process as it; it.CONNECTED_S, it.GONE_S = 0, 0.3; import time; "
+    code += f"began = time.monotonic(); print(it.main(['sh', '-c', 'exit {LOST}']), time.monotonic() - began >= 0.3)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(LOST), "True"]

@@ -60,7 +60,7 @@ def _machine(
     assert host.costs is not None, "only hosts whose steps were timed come here"
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
-    cap = min([cap, *(line[host.host] / host.slots for line in swarm.bandwidths() if host.host in line)])
+    cap = min([cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)])
     pace = pace_of(experiment, costs, round_trip_s, cap)
     traffic = traffic_of(costs, pace, swarm.nodes, cap, round_trip_s)
     return traffic, {

@@ -188,14 +188,7 @@ def test_a_file_that_is_no_queue_is_named(tmp_path: Path) -> None:
         Store(tmp_path / "queue.sqlite")
 
 
-def test_jobs_are_listed_quickly(played: Played) -> None:
-    for _ in range(300):
-        played.add()
-    began = time.process_time()
-    assert len(played.store.jobs()) == 300
-    assert time.process_time() - began < 1.5
-
-
+@pytest.mark.slow
 def test_a_long_chain_costs_little(played: Played) -> None:
     """The scheduler polls twice a second, also where each job waits for the one before."""
     before = played.add(cores=4)

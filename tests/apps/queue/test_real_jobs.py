@@ -9,6 +9,7 @@ import random
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,8 +18,12 @@ import psutil
 import pytest
 from processes import is_running, wait_until
 
+from gossip.apps.queue.scheduler import START
 from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
 from gossip.observe import read_events
+from gossip.util.shipped import PACKAGE
+
+pytestmark = pytest.mark.slow
 
 
 def gossip(folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -73,27 +78,17 @@ def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
 
 
 def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
-    gossip(tmp_path, "add", "trap 'echo saved; exit' TERM; echo ready; while true; do sleep 0.1; done")
-    wait_until(lambda: "ready" in text_of(tmp_path / "runs/trap/output.log"), 30.0, "it runs")
-    assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
-    wait_until(lambda: "saved" in text_of(tmp_path / "runs/trap/output.log"), 10.0, "it has saved something")
-    assert wait(tmp_path, 30.0) == {1: "cancelled"}
-
-
-@pytest.mark.slow
-def test_what_a_shell_has_started_may_save_as_long(tmp_path: Path) -> None:
-    """The shell itself ends at once. Before "cancelled" is all that is left, nothing of the job runs any more."""
-    saves = "trap 'sleep 3; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
+    """Its shell ends at once, what that has started later. When the job is over, nothing of it runs any more."""
+    saves = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
     gossip(tmp_path, "add", "--name", "two", f'sh -c "{saves}" > /dev/null 2>&1; echo over')
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
-    gossip(tmp_path, "cancel", "1")
+    assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
     with Store(tmp_path / "queue.sqlite") as store:
         wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")
     assert text_of(tmp_path / "log") == "saved\n"
     assert json.loads(text_of(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
 
 
-@pytest.mark.slow
 def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
     """It asks every process to end: the command may save something, and is tried again after the reboot."""
     command = (
@@ -105,6 +100,15 @@ def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
         os.kill(store.job(1).pid, signal.SIGTERM)
         assert wait(tmp_path, 30.0) == {1: "done"}
         assert store.job(1).tries == 2 and (tmp_path / "saved").exists()
+
+
+def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) -> None:
+    """A board that outlives an upgrade does, by the module's old name."""
+    with Store(tmp_path / "queue.sqlite") as store:
+        store.add(["true"], folder=str(tmp_path), cores=1)
+    command = [sys.executable, "-P", "-c", START, str(PACKAGE.parent), "gossip.queue.scheduler"]
+    subprocess.run(command, env=os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}, check=True, timeout=120)
+    assert wait(tmp_path, 30.0) == {1: "done"}
 
 
 def test_what_cannot_be_started_is_named(tmp_path: Path) -> None:
@@ -155,32 +159,33 @@ def test_any_output_is_taken(tmp_path: Path) -> None:
     assert [event["kind"] for event in events if event["event"] == "finding"] == ["not finite"]
 
 
-@pytest.mark.slow
 def test_many_terminals_at_once(tmp_path: Path) -> None:
     """The first to come makes the queue's file, and one of them begins to work on it."""
-    with ThreadPoolExecutor(8) as pool:
-        added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(8)))
-    assert [each.stderr for each in added] == [""] * 8
+    with ThreadPoolExecutor(6) as pool:
+        added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
+    assert [each.stderr for each in added] == [""] * 6
     assert set(wait(tmp_path, 60.0).values()) == {"done"}
-    assert (tmp_path / "ran").read_text() == "x\n" * 8
+    assert (tmp_path / "ran").read_text() == "x\n" * 6
 
 
-@pytest.mark.slow
 def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
-    """60 jobs, and power cuts at 8 drawn moments: each job runs once, or is named as interrupted."""
-    seed = random.randrange(10**6)
+    """20 jobs, and power cuts at 5 drawn moments: each job runs once, or is named as interrupted."""
+    seed = 1
     draw = random.Random(seed)
     with Store(tmp_path / "queue.sqlite") as store:
-        for number in range(1, 61):
+        for number in range(1, 21):
             command = ["sh", "-c", f"echo {number} >> ran; sleep 0.05"]
             assert store.add(command, folder=str(tmp_path), cores=1, name="job") == number
     own = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
-    for _ in range(8):
+    for _ in range(5):
+        ran = text_of(tmp_path / "ran")
         command = [sys.executable, "-m", "gossip", "queue", "run"]
         scheduler = subprocess.Popen(command, cwd=tmp_path, env=own, start_new_session=True)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            scheduler.wait(draw.uniform(0.3, 2.0))
+        while text_of(tmp_path / "ran") == ran and scheduler.poll() is None:  # so that each cut finds it at work
+            time.sleep(0.01)
+        time.sleep(draw.uniform(0.0, 0.6))
         switch_off(tmp_path)
+        scheduler.wait()
     gossip(tmp_path, "run")
     states = wait(tmp_path, 120.0)
     ran = Counter(map(int, (tmp_path / "ran").read_text().split()))

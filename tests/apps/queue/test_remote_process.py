@@ -8,13 +8,14 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from cluster import slurm
-from laboratory import SSHD, LabMachine, make_key
-from namespaces import Machine, cut_off, machines
+from laboratory import SSHD, LabMachine, make_key, poll
+from namespaces import Machine, machines
 from processes import is_running, wait_until
+
+from gossip.apps.queue.store import Job, Store
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -35,34 +36,32 @@ class Queue:
         assert found.returncode == 0, found.stderr
         return found.stdout
 
-    def jobs(self) -> dict[int, dict[str, Any]]:
-        return {job["id"]: job for job in json.loads(self("--json"))["jobs"]}
+    def jobs(self) -> dict[int, Job]:
+        with Store(self.folder / "queue.sqlite") as store:
+            return {job.id: job for job in store.jobs()}
 
     def wait_for_end(self, number: int) -> None:
         """Of its command: a cancelled one may still save something."""
-        wait_until(lambda: self.jobs()[number]["pid"] == 0, 90.0, f"the command of job {number} has ended")
+        poll(lambda: self.jobs()[number].pid == 0, f"the command of job {number} has ended")
 
-    def wait_for(self, states: dict[int, str], within_s: float = 60.0) -> None:
-        def look() -> bool:
-            return {number: job["state"] for number, job in self.jobs().items()} == states
-
+    def wait_for(self, states: dict[int, str]) -> None:
         try:
-            wait_until(look, within_s, f"jobs are {states}")
+            poll(lambda: {number: job.state for number, job in self.jobs().items()} == states, f"jobs are {states}")
         except BaseException:
             print(*self.jobs().values(), sep="\n")
             raise
 
 
-# A training that saves when it is asked to end, started by a shell that does not wait for it.
+# A program that saves when it is asked to end, started by a shell that does not wait for it.
 SAVES = (
-    'sh -c \'trap "sleep 3; echo saved >> log; exit" TERM; echo $$ > pid.new; mv pid.new pid; '
+    'sh -c \'trap "sleep 1; echo saved >> log; exit" TERM; echo $$ > pid.new; mv pid.new pid; '
     "while true; do sleep 0.1; done'; echo over"
 )
 
 
 def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
     """One job after the other there; its figures arrive here. A job ends there when it is cancelled, and when the
-    connection is dead, each time after it has saved."""
+    connection is lost, each time after it has saved."""
     if SSHD is None:
         pytest.skip("needs sshd (openssh-server)")
     Path("/run/sshd").mkdir(exist_ok=True)  # where sshd gives its privileges up
@@ -75,7 +74,7 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
     (tmp_path / "bin" / "ssh").write_text(f'#!/bin/sh\nexec /usr/bin/ssh -F {tmp_path}/ssh_config "$@"\n')
     (tmp_path / "bin" / "ssh").chmod(0o700)
     with machines(2) as (user, machine):
-        host = LabMachine(machine, tmp_path / "lab", key.with_suffix(".pub"), tmp_path)
+        host = LabMachine(machine, tmp_path / "lab", key.with_suffix(".pub"))
         try:
             host.wait_for_sshd()
             queue = Queue(user, tmp_path, PATH=f"{tmp_path}/bin:{os.environ['PATH']}")
@@ -83,7 +82,7 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
             queue(*there, "--name", "one", "--folder", "~/my work", "--", "sh", "-c", "echo loss=0.5; pwd; exit 3")
             queue(*there, f"cd; echo step=7 loss=0.25; {SAVES}")
             wait_until((host.home / "pid").exists, 60.0, "the second job runs there")
-            assert [job["state"] for job in queue.jobs().values()] == ["running", "failed"]
+            assert [job["state"] for job in json.loads(queue("--json"))["jobs"]] == ["running", "failed"]
             assert f"{host.home}/my work" in queue("log", "1")
             assert '"loss":0.5' in (tmp_path / "runs/one/events.jsonl").read_text()
             pid = int((host.home / "pid").read_text())
@@ -93,12 +92,13 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
             assert not is_running(pid) and (host.home / "log").read_text() == "saved\n"
 
             (host.home / "pid").unlink()
-            queue(*there, f"cd; {SAVES}")
+            queue(*there, f"cd; exec >/dev/null 2>&1; {SAVES}")  # output to a closed connection would be SIGPIPE
             wait_until((host.home / "pid").exists, 60.0, "the third job runs there")
             pid = int((host.home / "pid").read_text())
-            cut_off(user, machine)
-            queue.wait_for({3: "failed", 2: "cancelled", 1: "failed"}, within_s=200.0)
-            assert not is_running(pid) and (host.home / "log").read_text() == "saved\n" * 2
+            host.end_sshd()  # a connection that goes silent instead: tests/process/test_remote_process.py
+            poll(lambda: not is_running(pid), "the third job has ended there")
+            assert (host.home / "log").read_text() == "saved\n" * 2
+            queue.wait_for({3: "failed", 2: "cancelled", 1: "failed"})
         finally:
             host.end_sshd()
 
@@ -117,13 +117,13 @@ def test_a_cluster(tmp_path: Path) -> None:
 
         queue(*there, "1", SAVES)
         queue(*there, "1", "sleep 600")
-        wait_until(lambda: (folder / "pid").exists() and cluster.jobs() == ["RUNNING"] * 2, 30.0, "both run")
+        poll(lambda: (folder / "pid").exists() and cluster.jobs() == ["RUNNING"] * 2, "both run")
         queue("cancel", "2")
         queue.wait_for_end(2)
         assert (folder / "log").read_text() == "saved\n" and cluster.jobs() == ["RUNNING"]
-        os.kill(queue.jobs()[3]["pid"], signal.SIGKILL)
+        os.kill(queue.jobs()[3].pid, signal.SIGKILL)
         queue.wait_for({1: "done", 2: "cancelled", 3: "interrupted"})
-        wait_until(lambda: cluster.jobs() == [], 30.0, "nothing is left there")
+        poll(lambda: cluster.jobs() == [], "nothing is left there")
 
 
 def test_a_job_that_was_added_within_a_clusters_job(tmp_path: Path) -> None:

@@ -1,0 +1,60 @@
+"""Runs moto, and the real aws against it, in one process: python aws_server.py SPOOL. Prints a line when it is ready.
+
+aws takes a second of CPU time to start, mostly to read the description of EC2, and a test calls it fifty times. Here
+that is read once. Every machine that is ordered or ended gets a note in the folder SPOOL. The ports are fixed, so it
+needs a network namespace of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import logging
+import sys
+from pathlib import Path
+
+from fake_cloud import Programs
+
+AWS_PORT, MOTO_PORT = 5001, 5000
+
+
+def note(spool: Path, words: list[str], output: str) -> None:
+    if "run-instances" in words:
+        script = next(word for word in words if word.startswith("file://")).removeprefix("file://")
+        (machine,) = json.loads(output)["Instances"]
+        ordered = {"address": machine["PublicIpAddress"], "script": Path(script).read_text()}
+        (spool / machine["InstanceId"]).write_text(json.dumps(ordered))
+    if "terminate-instances" in words:
+        for word in words:
+            if word.startswith("i-"):
+                (spool / f"{word}.ended").touch()
+
+
+def main(spool: Path) -> None:
+    from awscli.clidriver import create_clidriver
+    from moto.server import ThreadedMotoServer
+
+    loader = create_clidriver().session.get_component("data_loader")
+
+    def aws(caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
+        driver, output, errors = create_clidriver(), io.StringIO(), io.StringIO()
+        driver.session.register_component("data_loader", loader)
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(errors):
+            try:
+                status = driver.main(words)
+            except SystemExit:  # words that it does not understand
+                status = 2
+        if status == 0:
+            note(spool, words, output.getvalue())
+        return output.getvalue(), errors.getvalue(), status
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # its lines would end up among the errors of aws
+    ThreadedMotoServer("127.0.0.1", MOTO_PORT, verbose=False).start()
+    with Programs(aws, AWS_PORT) as server:
+        print("ready", flush=True)
+        server.serve_forever()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

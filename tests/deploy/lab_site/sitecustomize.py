@@ -1,0 +1,35 @@
+"""Every Python of a laboratory runs this first. It makes the machines slow, and the user's commands less patient.
+
+A node that trains at full speed takes a whole core for as long as a test lasts, and no test here needs its steps.
+"""
+
+import sys
+import time
+
+STEP_S = 0.02
+
+
+def slow_down_steps() -> None:
+    from gossip.training.trainer import Trainer
+
+    advance = Trainer.advance
+
+    def after_a_pause(trainer: Trainer) -> object:
+        time.sleep(STEP_S)
+        return advance(trainer)
+
+    Trainer.advance = after_a_pause
+
+
+def shorten_waits() -> None:
+    from gossip.deploy.rented import fleet
+    from gossip.deploy.ssh import measuring
+
+    fleet.QUIET_S, fleet.POLL_EVERY_S = 0.0, 0.5  # the mock cloud lists a machine as soon as it is ordered
+    measuring.STEPS_S, measuring.FLOW_S = 0.5, 1.0
+
+
+if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node" in sys.orig_argv:
+    slow_down_steps()
+elif any(word.endswith("swarm.py") for word in sys.orig_argv):
+    shorten_waits()
