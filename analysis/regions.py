@@ -142,7 +142,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=300, help="of each node")
     parser.add_argument("--data-dir", default="", help="a folder that holds the data files")
     options = parser.parse_args()
-    progress.LOOKS = EVALUATIONS
+    progress.EVALUATIONS = EVALUATIONS
     print("| regions | data | partners | accuracy | worst node | MB between regions | saved | MB in all |")
     print("|---|---|---|---|---|---|---|---|", flush=True)
     for regions, split in itertools.product(options.regions, options.splits):

@@ -294,7 +294,7 @@ class Swarm:
 
     def status(self) -> dict[str, Any]:
         """Now, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
-        self._connected.look()
+        self._connected.refresh()
         self._connected.collect_names()
         return report_now(self._connected, names_in(self._found.run))
 

@@ -57,7 +57,7 @@ def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
     results = []
     client = Auditor(found.permit, found.doors)
     with client:
-        client.look()
+        client.refresh()
         members = _chosen(client, member, names)
         why = _why_nobody_can(client.experiment)
         judge = None if why else _judge(client, data_dir)

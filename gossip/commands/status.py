@@ -31,14 +31,14 @@ def status(where: str, as_json: bool, watch: bool) -> None:
     Without an argument, shows the newest run in runs/. A member's address needs a run of that swarm in runs/.
     """
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.status import look, names_in
+    from gossip.live.status import current_report, names_in
 
     found = find_swarm(where)
     client, why = _visit(found)
     with contextlib.ExitStack() as stack:
         if client is not None:
             stack.enter_context(client)
-        report = look(client, found.run, names_in(found.run) if client is not None else {})
+        report = current_report(client, found.run, names_in(found.run) if client is not None else {})
         if watch and client is not None:
             _watch(client, found, report, as_json, stack)
         else:
@@ -85,7 +85,7 @@ def _watch(client: SwarmClient, found: FoundSwarm, report: Report, as_json: bool
     from rich.live import Live
 
     from gossip.errors import GossipError
-    from gossip.live.status import is_over, look, names_in
+    from gossip.live.status import current_report, is_over, names_in
     from gossip.ui.status_table import StatusTable
 
     console = Console(highlight=False)
@@ -106,4 +106,4 @@ def _watch(client: SwarmClient, found: FoundSwarm, report: Report, as_json: bool
             if not client.is_linked:  # a ban closes all links that are no member's
                 with contextlib.suppress(GossipError):
                     client = stack.enter_context(_visit(found.again())[0] or client)
-            report = look(client, found.run, names_in(found.run))
+            report = current_report(client, found.run, names_in(found.run))

@@ -222,8 +222,8 @@ class _TrainingNode:
 
     def _traffic(self) -> dict[str, int]:
         """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
-        received = self.ledger.on_line("received") + DOWNLOADED.total()
-        return {"line_sent": self.ledger.on_line("sent"), "line_received": received}
+        received = self.ledger.metered_bytes("received") + DOWNLOADED.total()
+        return {"line_sent": self.ledger.metered_bytes("sent"), "line_received": received}
 
     def _each_round(self) -> None:
         """What the main loop does in each round for our own trainer."""

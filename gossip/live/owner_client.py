@@ -90,7 +90,7 @@ def give_command(
     check_command(name, value)
     if client.experiment.owner != key.public:
         raise NetworkError(f"this key is not the owner's of that swarm, whose spec says {client.experiment.owner}")
-    client.look()
+    client.refresh()
     if name == "set samples":
         _refuse_too_few(int(value), client)
     known = max((seen.update.status.command for seen in client.living()), default=0)
@@ -140,7 +140,7 @@ def key_to_ban(client: SwarmClient, found: FoundSwarm, given: str, names: dict[s
     """
     swarm = read_swarm_file(found.run.path) if found.run is not None else None
     own = swarm.key if swarm is not None else ""
-    client.look()
+    client.refresh()
     if len(given) <= NAME_CHARS_MAX:
         client.collect_names()
         if claimants := [key for key in client.members if client.names.may_be_called(key, given)]:

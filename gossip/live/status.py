@@ -152,11 +152,11 @@ def is_over(report: Report) -> bool:
     return report["when"] == "past" or not report["swarm"]["members"]
 
 
-def look(client: SwarmClient | None, run: RunFolder | None, names: dict[str, str]) -> Report:
+def current_report(client: SwarmClient | None, run: RunFolder | None, names: dict[str, str]) -> Report:
     """The present state if a member answers, else the folder's last one. Raises GossipError where there is neither."""
     if client is not None and client.is_linked:
         try:
-            client.look()
+            client.refresh()
             client.collect_names()
             return report_now(client, names)
         except GossipError:
@@ -167,3 +167,6 @@ def look(client: SwarmClient | None, run: RunFolder | None, names: dict[str, str
             "the swarm cannot be reached any more, and this machine has no run folder that tells how it ended"
         )
     return report_past(run)
+
+
+look = current_report  # its name until version 0.3.0

@@ -124,17 +124,19 @@ class SwarmClient:
         banned = self.banned
         return [seen for seen in self.members.values() if seen.is_alive and seen.update.key.hex() not in banned]
 
-    def look(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+    def refresh(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         """Ask all linked members for their member lists, and wait for one. Raises NetworkError where none comes."""
         asked_at = time.monotonic()
         self._ask()
         if not self._wait(lambda: self._listed_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
 
+    look = refresh  # its name until version 0.3.0
+
     def collect_names(self, within_s: float = NAMES_WITHIN_S, also: Iterable[bytes] = ()) -> None:
         """Fill `names`: ask the linked members, and dial others while a living member is missing from their lists.
 
-        Call `look` first. also: members to dial in any case. New links are closed afterwards.
+        Call `refresh` first. also: members to dial in any case. New links are closed afterwards.
         """
         self._has_listed, visited_before = {}, set(self._visited)
         for key in also:

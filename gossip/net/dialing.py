@@ -19,7 +19,7 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.name_lookup import host_of
-from gossip.net.security import MEMBER_PERMIT_S, KeyPair, Refusal, Welcome, parse_reply, routing_id_with
+from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, KeyPair, Welcome, parse_reply, routing_id_with
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
@@ -328,12 +328,12 @@ class DialedLink:
             reply = parse_reply(b"".join(message.bodies()), self.peer)
         except PeerError as error:
             return self._fail(error.code, str(error))
-        if isinstance(reply, Refusal):
+        if isinstance(reply, HelloRefusal):
             return self._fail(reply.code, self._reason(reply))
         self.is_up, self.welcome = True, reply
         return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting)
 
-    def _reason(self, refusal: Refusal) -> str:
+    def _reason(self, refusal: HelloRefusal) -> str:
         """Why we were refused, for a person.
 
         A member has no ticket that could expire: it made its permit just now. If that has expired, the clocks differ.

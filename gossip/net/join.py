@@ -39,7 +39,7 @@ class _Seed:
         self.is_final = False  # it has refused us for good, at whatever address
         self._address_index = 0
 
-    def knock(self, transport: ZmqTransport) -> None:
+    def dial(self, transport: ZmqTransport) -> None:
         self.dial_at = float("inf")  # until this dial is refused
         patience_s = max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(self.addresses))
         transport.dial(self.key, self.addresses[self._address_index], patience_s)
@@ -87,7 +87,7 @@ def join_swarm(
     while not _is_decided(seeds) and (now := time.monotonic()) < deadline:
         for seed in seeds.values():
             if seed.dial_at <= now:
-                seed.knock(transport)
+                seed.dial(transport)
         news = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
         for event in news:
             if isinstance(event, LinkRefused) and event.dialed:

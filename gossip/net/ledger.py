@@ -126,7 +126,7 @@ class Ledger:
     def total_bytes(self, direction: Direction) -> int:
         return sum(size for (way, _), size in self._bytes.items() if way == direction)
 
-    def on_line(self, direction: Direction) -> int:
+    def metered_bytes(self, direction: Direction) -> int:
         """Bytes since this process began as a provider counts them: with packet headers and acknowledgements, at most.
 
         Each message counts as a packet of its own, and is acknowledged alone.

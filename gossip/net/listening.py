@@ -24,7 +24,15 @@ from zmq.utils import z85
 from gossip.errors import NetworkError
 from gossip.net import packet_filter, tcp
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, HelloVerifier, KeyPair, Refusal, encode_refusal, encode_welcome, greeting_in
+from gossip.net.security import (
+    Admitted,
+    HelloRefusal,
+    HelloVerifier,
+    KeyPair,
+    encode_refusal,
+    encode_welcome,
+    greeting_in,
+)
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
@@ -235,11 +243,11 @@ class Listener:
         for _ in range(max(accepts, default=0)):
             yield from self._on_event(*self._events.popleft(), now)
 
-    def _verify(self, message: Message, peer: bytes) -> Admitted | Refusal:
+    def _verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
         if self._verifier is None:
-            return Refusal("NOT_READY", "this node is itself still joining; try again in a moment")
+            return HelloRefusal("NOT_READY", "this node is itself still joining; try again in a moment")
         if message.frame_count != 1:
-            return Refusal("BAD_HELLO", "the first message on a link must be a hello of one frame")
+            return HelloRefusal("BAD_HELLO", "the first message on a link must be a hello of one frame")
         return self._verifier.verify(message.frames[0].bytes, peer)
 
     def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:

@@ -46,7 +46,7 @@ class Checkup:
 
 
 def check_network(machine: NodeSpec, ticket: Ticket | None) -> Checkup:
-    """Run all checks, for a node with these settings: some ten seconds, up to half a minute over a very slow line."""
+    """Run all checks, for a node with these settings: some ten seconds, up to half a minute over a slow connection."""
     transport = ZmqTransport(KeyPair.new(), Ledger(), advertise=machine.announced)
     checkup = Checkup([])
     say = checkup.findings.append

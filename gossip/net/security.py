@@ -246,7 +246,7 @@ class Welcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class HelloRefusal:
     """Not admitted: a code to count, and a sentence for the person at the other end."""
 
     code: str
@@ -290,30 +290,30 @@ class HelloVerifier:
         self._file_hash = file_hash
         self._wall_clock = wall_clock
 
-    def verify(self, frame: bytes, peer: bytes) -> Admitted | Refusal:
+    def verify(self, frame: bytes, peer: bytes) -> Admitted | HelloRefusal:
         """Check a hello. peer: the key that CURVE has proved for its link."""
         try:
             hello = parse_hello(frame)
         except PeerError as error:
-            return Refusal(error.code, str(error).removeprefix(f"{error.code}: "))
+            return HelloRefusal(error.code, str(error).removeprefix(f"{error.code}: "))
         swarm_key = self._key_of(hello, peer)
-        if isinstance(swarm_key, Refusal):
+        if isinstance(swarm_key, HelloRefusal):
             return swarm_key
         late_s = self._wall_clock() - hello.expiry
         if late_s > CLOCK_SKEW_S:
-            return Refusal(
+            return HelloRefusal(
                 "TICKET_EXPIRED",
                 f"it expired {late_s:.0f} s ago by this member's clock; ask a member for a new ticket",
             )
         if hello.spec_hash not in (NO_SPEC, self._spec_hash, self._file_hash):
-            return Refusal(
+            return HelloRefusal(
                 "BAD_SPEC",
                 f"experiment {hello.spec_hash.hex()} is not this swarm's {self._spec_hash.hex()}; "
                 "join without a spec and the swarm sends its own",
             )
         return Admitted(peer, hello.address, hello.spec_hash != self._spec_hash, swarm_key)
 
-    def _key_of(self, hello: Hello, peer: bytes) -> bytes | Refusal:
+    def _key_of(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
         """The swarm's key that the hello's permit was made with, if that admits `peer`."""
 
         def is_made_with(swarm_key: bytes) -> bool:
@@ -324,10 +324,10 @@ class HelloVerifier:
             return self._keys.key
         for earlier in self._keys.earlier:
             if is_made_with(earlier.key):
-                return earlier.key if self._keys.may_use(peer, earlier) else Refusal("TICKET_REVOKED", REVOKED)
+                return earlier.key if self._keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED)
         # A member that has joined since a ban does not know the keys before it.
         or_old = ", or from before its owner banned a member" if self._keys.began else ""
-        return Refusal("BAD_TICKET", f"this ticket is not one of this swarm's{or_old}; ask a member for a new one")
+        return HelloRefusal("BAD_TICKET", f"this ticket is not one of this swarm's{or_old}; ask a member for a new one")
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
@@ -339,11 +339,11 @@ def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = No
     return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + head + swarm_key + spec
 
 
-def encode_refusal(refusal: Refusal) -> bytes:
+def encode_refusal(refusal: HelloRefusal) -> bytes:
     return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + _REFUSED + f"{refusal.code} {refusal.reason}".encode()
 
 
-def parse_reply(frame: bytes, peer: bytes) -> Welcome | Refusal:
+def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
     """Parse the answer of `peer` to our hello. Refusals look alike in every protocol version. Raises PeerError."""
     is_refusal = frame[:4] == _MAGIC and frame[5:6] == _REFUSED and len(frame) <= REPLY_BYTES_MAX
     if is_refusal:
@@ -360,8 +360,8 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | Refusal:
     return Welcome(peer, body[start : start + KEY_BYTES], body[start + KEY_BYTES :], greeting)
 
 
-def _parse_refusal(text: bytes) -> Refusal:
+def _parse_refusal(text: bytes) -> HelloRefusal:
     """A stranger's text may end up on a terminal: keep known codes, printable characters, and 300 bytes at most."""
     code, _, reason = text[:300].decode("utf-8", errors="replace").partition(" ")
     printable = "".join(letter if letter.isprintable() else "?" for letter in reason)
-    return Refusal(code if code in REFUSAL_CODES else "REFUSED", printable or "no reason given")
+    return HelloRefusal(code if code in REFUSAL_CODES else "REFUSED", printable or "no reason given")

@@ -90,7 +90,7 @@ class ZmqTransport:
         advertise = typed_addresses(advertise)
         self.address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._says_where_it_listens = not advertise
-        self._addresses_at = math.inf  # when to look at this machine's addresses again
+        self._addresses_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
         self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
         self._keys, self._detour = keys, detour

@@ -11,7 +11,7 @@ import random
 
 from gossip.protocol.connections.links import Links
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
-from gossip.protocol.ending.final_eval import LastLook
+from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.members.membership import Membership
@@ -19,7 +19,7 @@ from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import STOPPED, Commands
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.settings import NodeSettings
 
 ADVICE = "a smaller learning rate may help"
@@ -39,7 +39,7 @@ class Lifecycle:
         done: ev.StepsDone,
         membership: Membership,
         links: Links,
-        progress: Progress,
+        progress: RunProgress,
         commands: Commands,
         saving: CheckpointTiming,
         rng: random.Random,
@@ -61,7 +61,7 @@ class Lifecycle:
         self.joiner = self._new_joiner()
         self.resuming = Resuming(progress)
         self.settling = FinalAveraging(membership, exchanges_for(settings.parameters, settings.last_bits))
-        self.last_look = LastLook(membership)
+        self.final_evaluation = FinalEvaluation(membership)
         self._alone_since: float | None = None
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
@@ -90,7 +90,7 @@ class Lifecycle:
             self.joiner.next_deadline(),
             self.resuming.next_deadline(),
             self.settling.next_deadline(),
-            self.last_look.next_deadline(),
+            self.final_evaluation.next_deadline(),
         )
 
     # -- Choice of the state to train from -----------------------------------------------------------
@@ -189,7 +189,7 @@ class Lifecycle:
             return False
         return not any(members[key].status.wants_end for key in members.enders)  # else the run is over
 
-    def _look_for_company(self, now: float) -> list[ev.Effect]:
+    def _seek_peers(self, now: float) -> list[ev.Effect]:
         """Where members have data of their own: say that this one waits, and leave if nobody comes back."""
         if not self._is_alone:
             self._alone_since = None
@@ -212,7 +212,7 @@ class Lifecycle:
         if self.phase != Phase.TRAINING:
             return []
         effects: list[ev.Effect] = [ev.SetProgress(self._progress.fraction, self._progress.while_s(event.step_s, now))]
-        if self._progress.look_is_due():
+        if self._progress.evaluation_is_due():
             # Without our status the others would hear of our samples after the end of a short run.
             effects += [ev.Evaluate(full=False), *self._membership.tell_status(self._links.up)]
         return effects + (self._settle(now) if self._progress.is_over else self._train_or_pause(now))
@@ -271,7 +271,7 @@ class Lifecycle:
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects: list[ev.Effect] = []
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
-            effects += self._look_for_company(now)
+            effects += self._seek_peers(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
         effects += self._choose_source(now)
@@ -283,8 +283,8 @@ class Lifecycle:
 
     def on_settled(self, now: float) -> list[ev.Effect]:
         """The final averaging is complete. Where nodes hold out samples of their own, they test its model first."""
-        if self._settings.holds_out_own and not self.last_look.has_begun:
-            self.last_look.begin(now)
+        if self._settings.holds_out_own and not self.final_evaluation.has_begun:
+            self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
         return self.finish(self._why_over(), now)
 

@@ -36,7 +36,7 @@ from gossip.protocol.reporting import Reports
 from gossip.protocol.resume_state import ResumeState
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
 from gossip.protocol.run_state.shown_work import ShownWork
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
@@ -65,7 +65,7 @@ class Node:
         self.pacing = Pacing(self.exchanges, settings, self._run_size)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
-        self.progress = Progress(
+        self.progress = RunProgress(
             self.membership, settings.samples_total, settings.time_s, settings.target_accuracy, settings.plateau
         )
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
@@ -402,7 +402,7 @@ class Node:
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
-        is_last = self.life.last_look.has_begun
+        is_last = self.life.final_evaluation.has_begun
         if event.scores or is_last:
             self.scores.on_evaluated(event.scores, is_last=is_last)
         accuracy = self.scores.accuracy()
@@ -426,8 +426,8 @@ class Node:
         effects += self.life.on_tick(now)
         if self.phase == Phase.DONE:
             return effects
-        if self.life.last_look.has_begun:
-            if self.life.last_look.is_over(now):
+        if self.life.final_evaluation.has_begun:
+            if self.life.final_evaluation.is_over(now):
                 return effects + self.life.on_settled(now)
         elif self.life.settling.exchange_is_due(now):
             if self.life.settling.is_over(self.links.up, now):

@@ -9,7 +9,7 @@ from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.interface.events import Effect, Emit, Evaluated, MeasureTraffic, StepsDone, Traffic
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
 
 REPORT_EVERY_S = 1.0
@@ -19,7 +19,7 @@ class Reports:
     """Reads the other parts of the node; changes nothing but our own status."""
 
     def __init__(
-        self, membership: Membership, links: Links, exchanges: Exchanges, progress: Progress, scores: Scores
+        self, membership: Membership, links: Links, exchanges: Exchanges, progress: RunProgress, scores: Scores
     ) -> None:
         self._membership = membership
         self._links = links

@@ -10,7 +10,7 @@ from gossip.protocol.interface.events import StepsDone
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.run_state.commands import Commands
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.vouching import Vouching
 
 
@@ -20,7 +20,7 @@ class ResumeState:
     def __init__(
         self,
         membership: Membership,
-        progress: Progress,
+        progress: RunProgress,
         exchanges: Exchanges,
         commands: Commands,
         vouching: Vouching,

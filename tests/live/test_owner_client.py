@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import SpecError
-from gossip.live.owner_client import SHOWN_MAX, one_of, point_to_go_back_to
+from gossip.live.owner_client import SHOWN_MAX, member_to_ban, one_of, point_to_go_back_to
+from gossip.net.member_names import MemberNames
+from gossip.protocol.interface.messages import Greeting, Greetings
 from gossip.runs import RunFolder
 from gossip.runs.checkpoint import FORMAT
 from gossip.spec import load
@@ -66,3 +68,55 @@ def test_a_listed_time_leads_to_its_own_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"11:50:00, 11:59:00$"):
         point_to_go_back_to(run, "11:00", now)
     assert point_to_go_back_to(run, "11:59:00", now) == (now - 60, now - 60)
+
+
+def told(own: dict[str, str], listed: dict[str, dict[str, str]] | None = None) -> MemberNames:
+    """own: the names in members' greetings to the client. listed: by member, the names that it lists for others."""
+    chosen = MemberNames()
+    for key, name in own.items():
+        chosen.on_greeting(bytes.fromhex(key), Greeting(version="0.4.0", name=name))
+    for key, names in (listed or {}).items():
+        entries = tuple((bytes.fromhex(other), "0.4.0", name) for other, name in names.items())
+        chosen.on_list(bytes.fromhex(key), Greetings(entries))
+    return chosen
+
+
+@pytest.mark.parametrize(
+    "chosen",
+    [
+        told({N0: "", N1: "Bert", N2: "Anna"}),
+        told({N0: ""}, {N0: {N1: "Bert", N2: "Anna"}}),  # behind NAT, and linked with the owner's node
+        told({N0: "", N1: "Bert", N2: "Anna"}, {N2: {N1: "Anna", N2: "Bert"}}),  # a lie changes nothing
+    ],
+)
+def test_a_member_is_found_by_the_name_that_it_chose(chosen: MemberNames) -> None:
+    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, chosen) == N2
+    assert member_to_ban(LIVING, KNOWN, "n1", NAMES, N0, chosen) == N1
+
+
+@pytest.mark.parametrize(
+    ("given", "chosen", "said"),
+    [
+        ("Anna", told({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
+        ("Anna", told({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A
+        ("Anna", told({N1: "Anna", N2: "anna "}), "2 members"),
+        ("Anna", told({N0: "", N1: "Anna", N2: ""}, {N0: {GONE: "Anna"}}), "2 members"),  # the impostor has left
+        ("n1", told({N2: "n1"}), "2 members"),
+        (N1[:8], told({N2: N1[:8]}), f"2 members .*{N1}"),
+        ("Anna", told({N0: "", N2: ""}, {N2: {N1: "Anna"}}), "only through other members.*a1a1b1b1"),
+        ("Anna", told({N0: "", N2: "Anna"}), r"names of 1 of the members are not known.*Anna \(a1a1c2c2\)"),
+        ("anna", told({N0: "", N1: "", N2: "Anna"}), r"no member has exactly this name.*Anna \(a1a1c2c2\)"),
+        ("Anna", told({N0: "Anna", N1: "", N2: ""}), "this is your own node"),
+        ("Carl", told({N2: "Anna"}), r"no member has this name or key; the others are Anna \(a1a1c2c2\), n1 "),
+    ],
+)
+def test_a_name_that_could_mean_somebody_else_bans_nobody(given: str, chosen: MemberNames, said: str) -> None:
+    """Whatever members call themselves or each other, the whole key still works."""
+    with pytest.raises(SpecError, match=said):
+        member_to_ban(LIVING, KNOWN, given, NAMES, N0, chosen)
+    assert member_to_ban(LIVING, KNOWN, N1, NAMES, N0, chosen) == N1
+
+
+def test_a_banned_member_no_longer_claims_its_name() -> None:
+    chosen = told({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
+    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, chosen, banned=[GONE]) == N2

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import json
+import re
 import time
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 
 from gossip.errors import GossipError
-from gossip.live.status import _node, _swarm, look, names_in, report_past
+from gossip.live.status import _claimed, _node, _swarm, current_report, names_in, report_past
 from gossip.net.client import Seen
+from gossip.net.member_names import Claim
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, load
+from gossip.ui.status_table import StatusTable
 
 A, B = b"a" * 32, b"b" * 32
 T = 1_700_000_000.0  # unix seconds
@@ -56,14 +61,14 @@ def test_before_anybody_says_the_clock_it_is_the_sum(experiment: Experiment) -> 
 
 
 def test_a_member_is_as_old_as_its_own_clock_says() -> None:
-    """Others' words of it travel for seconds; the run's clock in them tells for how many."""
+    """Others' reports of it travel for seconds; the run's clock in them tells for how many."""
     assert _node(seen(A, told_by=B, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(7.0, abs=0.2)
     assert _node(seen(A, told_by=A, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(0.0, abs=0.2)
     assert _node(seen(A), {A.hex()[:8]: "n0"}, 0.0)["name"] == "n0"
 
 
 def test_a_folder_remembers(experiment: Experiment, tmp_path: Path) -> None:
-    """The last word of each node, and how it ended."""
+    """The last report of each node, and how it ended."""
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
         {"t": T + 1, "node": "n0", "event": "started", "key": "aaaaaaaa", "address": "a.example:1"},
@@ -89,7 +94,7 @@ def test_a_folder_remembers(experiment: Experiment, tmp_path: Path) -> None:
         },
     ]
     run.events.write_text("".join(json.dumps(event) + "\n" for event in events) + '{"t": 5.0, "no')
-    report = look(None, run, {})
+    report = current_report(None, run, {})
     n0, n1 = report["nodes"]
     assert (n0["state"], n0["step"], n0["accuracy"], n0["samples"]) == ("left", 16, 0.75, 512)
     assert (n1["state"], n1["step"], n1["accuracy"], n1["address"]) == ("paused", 9, 0.5, "b.example:1")
@@ -105,7 +110,9 @@ def test_a_run_that_its_owner_ended_early_is_not_done(experiment: Experiment, tm
     assert report_past(run)["swarm"]["progress"] == 0.5
 
 
-def test_the_owners_word_on_the_length_of_the_run_counts_afterwards_too(experiment: Experiment, tmp_path: Path) -> None:
+def test_the_owners_command_on_the_length_of_the_run_counts_afterwards_too(
+    experiment: Experiment, tmp_path: Path
+) -> None:
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
         {"t": T, "node": "n0", "event": "started"},
@@ -140,7 +147,7 @@ def test_what_was_simulated_happened_when_it_was_written(experiment: Experiment,
         {"t": t, "node": name, "event": "status", "phase": "training"} for t, name in ((10.0, "n0"), (40.0, "n1"))
     ]
     run.events.write_text("".join(json.dumps(event) + "\n" for event in events))
-    report = look(None, run, {})
+    report = current_report(None, run, {})
     n0, n1 = report["nodes"]
     assert report["swarm"]["last_event"] == pytest.approx(time.time(), abs=30)
     assert n0["heard_s"] == pytest.approx(n1["heard_s"] + 30, abs=1) and n1["heard_s"] < 30
@@ -149,4 +156,17 @@ def test_what_was_simulated_happened_when_it_was_written(experiment: Experiment,
 def test_a_run_that_never_began_has_a_report_too(experiment: Experiment, tmp_path: Path) -> None:
     assert report_past(RunFolder.create(experiment, tmp_path / "run"))["nodes"] == []
     with pytest.raises(GossipError, match="no run folder that tells how it ended"):
-        look(None, None, {})
+        current_report(None, None, {})
+
+
+def test_the_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
+    """In 80 columns, and with a line for each kind of member whose version is not known."""
+    claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("", ""), b"c" * 32: None}
+    nodes = [_node(seen(key), {}, 0.0) | _claimed(claim) for key, claim in claims.items()]
+    assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("<0.4.0", None), (None, None)]
+    console = Console(width=80, file=io.StringIO(), record=True)
+    console.print(StatusTable({"when": "now", "swarm": _swarm([seen()], experiment, {}), "nodes": nodes}))
+    text = console.export_text()
+    for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* <0\.4\.0", r"63636363 \? .* \?"):
+        assert re.search(row, text), text
+    assert "<0.4.0: these members do not tell their version" in text and "?: no member" in text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket
 import subprocess
@@ -37,9 +38,10 @@ class LoopbackNode(ZmqTransport):
         spec: bytes = SPEC,
         keys: KeyPair | None = None,
         wall_clock: Callable[[], float] = time.time,
+        name: str = "",
     ) -> None:
         self.ledger = Ledger()
-        super().__init__(keys or KeyPair.new(), self.ledger, wall_clock=wall_clock)
+        super().__init__(keys or KeyPair.new(), self.ledger, wall_clock=wall_clock, name=name)
         self.said: list[WireEvent] = []
         if listens:
             self.listen("tcp://127.0.0.1:0")
@@ -95,6 +97,22 @@ def connect(dialer: LoopbackNode, listener: LoopbackNode) -> None:
 
 def ticket_of(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
     return mint(swarm_key, [(member.address, member.key) for member in members], 60, now=time.time())
+
+
+@functools.cache
+def _bound_socket() -> socket.socket:
+    held = socket.socket()
+    held.bind(("127.0.0.1", 0))
+    return held
+
+
+def closed_port() -> int:
+    """A port on loopback that refuses connections: this process holds it, and does not listen."""
+    return _bound_socket().getsockname()[1]
+
+
+def closed_address() -> str:
+    return f"127.0.0.1:{closed_port()}"
 
 
 @contextlib.contextmanager

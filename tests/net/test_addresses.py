@@ -7,7 +7,16 @@ import time
 
 import pytest
 import zmq
-from loopback import BUSY_S, SPEC, SWARM_KEY, MakeNode, play_in_own_network, poll_until, swallowing_address
+from loopback import (
+    BUSY_S,
+    SPEC,
+    SWARM_KEY,
+    MakeNode,
+    closed_address,
+    play_in_own_network,
+    poll_until,
+    swallowing_address,
+)
 
 from gossip.errors import NetworkError
 from gossip.net import dialing
@@ -136,7 +145,7 @@ def test_trying_an_address_tells_who_is_there_and_makes_no_link(
     with swallowing_address() as silent, socket.create_server(("127.0.0.1", 0)) as mute:
         expected = {
             asker.address: "",
-            "127.0.0.1:1": "UNREACHABLE",
+            closed_address(): "UNREACHABLE",
             silent: "UNREACHABLE",
             asked.address: "NO_HANDSHAKE",
             f"127.0.0.1:{mute.getsockname()[1]}": "NO_HANDSHAKE",

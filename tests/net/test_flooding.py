@@ -154,6 +154,7 @@ def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
 # On links
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dials", [True, False])
 def test_either_end_of_a_link_cuts_a_flood_and_refuses_its_key(make_node: MakeNode, dials: bool) -> None:
     node, bad, good = make_node(), make_node(), make_node()

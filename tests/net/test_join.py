@@ -13,6 +13,7 @@ from loopback import (
     SWARM_KEY,
     LoopbackNode,
     MakeNode,
+    closed_address,
     connect,
     poll_until,
     running,
@@ -20,12 +21,14 @@ from loopback import (
     ticket_of,
 )
 
+import gossip
 from gossip.errors import NetworkError
 from gossip.live.node_start import enter
 from gossip.net import dialing
 from gossip.net.join import MAY_PASS, join_swarm
 from gossip.net.security import KeyPair, Welcome
 from gossip.net.tickets import Ticket, mint, parse_ticket
+from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.spec import load
 
@@ -34,7 +37,7 @@ def test_a_newcomer_with_a_ticket_is_given_key_and_spec_and_then_is_a_member(mak
     member, newcomer, third = make_node(), make_node(is_member=False), make_node()
     with running(member, third):
         welcome = join_swarm(newcomer, ticket_of(member))
-    assert welcome == Welcome(member.key, SWARM_KEY, SPEC)
+    assert welcome == Welcome(member.key, SWARM_KEY, SPEC, Greeting(version=gossip.__version__))
     newcomer.said.clear()
     poll_until(lambda: newcomer.all(LinkUp), newcomer)  # handed on to the engine
     assert newcomer.all(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]
@@ -72,16 +75,16 @@ def test_who_has_the_spec_already_is_not_sent_it(make_node: MakeNode) -> None:
         ("another spec", "BAD_SPEC"),
         ("expired by the member's clock", "TICKET_EXPIRED"),
         ("expired", "this ticket expired on 20"),
-        ("another key at that address", "NO_HANDSHAKE"),
+        pytest.param("another key at that address", "NO_HANDSHAKE", marks=pytest.mark.slow),
         ("nobody there", "UNREACHABLE"),
-        ("not a gossip node", "NO_HANDSHAKE"),
-        ("the seed is itself joining", "NOT_READY"),
+        pytest.param("not a gossip node", "NO_HANDSHAKE", marks=pytest.mark.slow),
+        pytest.param("the seed is itself joining", "NOT_READY", marks=pytest.mark.slow),
     ],
 )
 def test_a_failed_join_says_why_in_time(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, trouble: str, sentence: str
 ) -> None:
-    """What may pass is tried until the time is up, a last word ends it at once."""
+    """A failure that may be temporary is retried until the time is up; a final refusal ends the join at once."""
     may_pass = sentence in MAY_PASS
     timeout_s = 1.5 if may_pass else 2 * BUSY_S
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if may_pass else 2 * BUSY_S)
@@ -95,7 +98,7 @@ def test_a_failed_join_says_why_in_time(
     if trouble == "another key at that address":
         ticket = mint(SWARM_KEY, [(member.address, b"k" * 32)], 60, now=time.time())
     if trouble == "nobody there":
-        ticket = mint(SWARM_KEY, [("127.0.0.1:1", b"k" * 32)], 60, now=time.time())
+        ticket = mint(SWARM_KEY, [(closed_address(), b"k" * 32)], 60, now=time.time())
     if trouble == "not a gossip node":
         ticket = mint(SWARM_KEY, [(f"127.0.0.1:{server.getsockname()[1]}", b"k" * 32)], 60, now=time.time())
     began = time.monotonic()
@@ -152,7 +155,7 @@ def test_a_seed_that_is_itself_still_joining_is_asked_again(make_node: MakeNode)
     joined_with_help(newcomer, ticket, seed, lambda: seed.become_member(SWARM_KEY, SPEC))
 
 
-def test_one_members_word_on_a_ticket_is_enough(make_node: MakeNode) -> None:
+def test_one_members_refusal_of_a_ticket_is_enough(make_node: MakeNode) -> None:
     """A wrong ticket does not become right while we wait for a second member that is gone."""
     member, gone, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
     gone.close()

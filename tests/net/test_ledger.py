@@ -42,11 +42,11 @@ def test_a_provider_counts_packets() -> None:
     """Their headers too, and the acknowledgements of what comes; but not what passed before a restart."""
     ledger = Ledger()
     ledger.restore({"sent": {"exchange": [10**9, 10**6]}, "received": {"state": [5, 1]}})
-    assert (ledger.on_line("sent"), ledger.on_line("received")) == (0, 0)
+    assert (ledger.metered_bytes("sent"), ledger.metered_bytes("received")) == (0, 0)
     ledger.record("sent", "exchange", 10 * PACKET_DATA_BYTES)
     ledger.record("received", "membership", 300, messages=3)
-    assert ledger.on_line("sent") == 10 * PACKET_DATA_BYTES + (1 + 10 + 3) * PACKET_HEADER_BYTES
-    assert ledger.on_line("received") == 300 + (3 + 1 + 5) * PACKET_HEADER_BYTES
+    assert ledger.metered_bytes("sent") == 10 * PACKET_DATA_BYTES + (1 + 10 + 3) * PACKET_HEADER_BYTES
+    assert ledger.metered_bytes("received") == 300 + (3 + 1 + 5) * PACKET_HEADER_BYTES
 
 
 def test_the_ledger_says_what_compression_earned() -> None:
@@ -58,7 +58,7 @@ def test_the_ledger_says_what_compression_earned() -> None:
 
 
 def test_the_ledger_says_who_was_sent_what() -> None:
-    """However many come and go: the last ones share a line."""
+    """However many come and go: the last ones share an entry."""
     ledger = Ledger()
     for what, size in (("offer", 100), ("answer", 30), ("offer", 11)):
         ledger.record_sent_to(b"a", what, size)

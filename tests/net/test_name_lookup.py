@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from loopback import BUSY_S, LoopbackNode, MakeNode, connect, poll_until
+from loopback import BUSY_S, LoopbackNode, MakeNode, closed_port, connect, poll_until
 
 from gossip.net import dialing, name_lookup
 from gossip.net.security import KeyPair
@@ -69,16 +69,16 @@ def test_a_slow_name_silences_no_other_link(
     """Looked up inside libzmq it stopped every link's heartbeats: one member's name split a swarm."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     a, b, slow = make_node(), make_node(), KeyPair.new().public
-    a.dial(slow, "slow.example:7700")
+    a.dial(slow, f"slow.example:{closed_port()}")
     connect(a, b)
     assert b.send(a.key, [b"still here"], "membership")
     poll_until(lambda: a.all(FramesReceived) and a.all(LinkRefused), a, b)
     [refused] = a.all(LinkRefused)
-    assert (refused.peer, refused.address, refused.code) == (slow, "slow.example:7700", "UNREACHABLE")
+    assert (refused.peer, refused.address, refused.code) == (slow, f"slow.example:{closed_port()}", "UNREACHABLE")
     assert "slow.example is still being looked up" in refused.reason
 
     for _ in range(3):  # who dials again waits for the same answer
-        a.dial(KeyPair.new().public, "slow.example:7700")
+        a.dial(KeyPair.new().public, f"slow.example:{closed_port()}")
     assert sum(thread.name == "lookup" for thread in threading.enumerate()) == 1
 
 
@@ -100,14 +100,14 @@ def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading
     """A lookup cannot be interrupted, and members choose the names: they must not choose our threads' number."""
     node = make_node()
     for n in range(name_lookup.LOOKUPS_MAX + 1):
-        node.dial(n.to_bytes(32), f"slow{n}.example:7700")
+        node.dial(n.to_bytes(32), f"slow{n}.example:{closed_port()}")
     assert [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]  # type: ignore[union-attr]
     assert sum(thread.name == "lookup" for thread in threading.enumerate()) == name_lookup.LOOKUPS_MAX
 
 
 def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
     node = LoopbackNode()
-    node.dial(b"k" * 32, "slow.example:7700")
+    node.dial(b"k" * 32, f"slow.example:{closed_port()}")
     began = time.monotonic()
     node.close()
     assert time.monotonic() - began < BUSY_S  # and the name is known after four times that

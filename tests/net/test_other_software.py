@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 import zmq
-from loopback import BUSY_S, LoopbackNode, connect, play_in_own_network, poll_until
+from loopback import BUSY_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
 
 from gossip.net import tcp
 from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
@@ -139,7 +139,7 @@ def test_a_dial_that_gets_no_further_socket_ends(make_node: Callable[..., Loopba
     """Each number takes sockets of its own, and a process may have only so many."""
     node = make_node(listens=False)
     node._context.max_sockets = 3  # one dial's
-    node.dial(b"k" * 32, "moved.example:1")
+    node.dial(b"k" * 32, f"moved.example:{closed_port()}")
     poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
 
@@ -175,7 +175,7 @@ def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode
 
         dial(speaking)  # what libzmq opens once
         held = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
-        dial(*(speaking, "127.0.0.1:1") * 20)
+        dial(*(speaking, closed_address()) * 20)
         poll_until(lambda: len(os.listdir("/proc/self/fd")) <= held, node)  # noqa: PTH208
 
 

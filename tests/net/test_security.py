@@ -14,10 +14,10 @@ from gossip.net import security
 from gossip.net.security import (
     Admitted,
     FixedKeys,
+    HelloRefusal,
     HelloVerifier,
     KeyPair,
     Permit,
-    Refusal,
     Welcome,
     encode_refusal,
     encode_welcome,
@@ -45,8 +45,8 @@ def hello(permit: Permit | None = None, spec: bytes = b"", address: str = "") ->
     return make_hello(permit, DIALER, LISTENER, spec, address)
 
 
-def refusal_code(verdict: Admitted | Refusal) -> str:
-    assert isinstance(verdict, Refusal)
+def refusal_code(verdict: Admitted | HelloRefusal) -> str:
+    assert isinstance(verdict, HelloRefusal)
     assert verdict.reason
     return verdict.code
 
@@ -102,24 +102,24 @@ def test_another_version_is_told_so() -> None:
     frame[4] = 9
     verdict = verifier().verify(bytes(frame), DIALER)
     assert refusal_code(verdict) == "BAD_VERSION"
-    assert isinstance(verdict, Refusal) and "version 9" in verdict.reason
+    assert isinstance(verdict, HelloRefusal) and "version 9" in verdict.reason
 
 
 def test_replies_survive_the_way_back() -> None:
     assert parse_reply(encode_welcome(SWARM_KEY, SPEC), LISTENER) == Welcome(LISTENER, SWARM_KEY, SPEC)
-    refusal = Refusal("BAD_SPEC", "not ours")
+    refusal = HelloRefusal("BAD_SPEC", "not ours")
     assert parse_reply(encode_refusal(refusal), LISTENER) == refusal
 
 
 def test_a_refusal_of_a_future_version_is_still_understood() -> None:
-    frame = bytearray(encode_refusal(Refusal("BAD_VERSION", "use 2")))
+    frame = bytearray(encode_refusal(HelloRefusal("BAD_VERSION", "use 2")))
     frame[4] = 2
-    assert parse_reply(bytes(frame), LISTENER) == Refusal("BAD_VERSION", "use 2")
+    assert parse_reply(bytes(frame), LISTENER) == HelloRefusal("BAD_VERSION", "use 2")
 
 
 def test_a_refusal_cannot_write_to_the_terminal() -> None:
-    reply = parse_reply(encode_refusal(Refusal("<script>", "\x1b[2J" + "x" * 1000)), LISTENER)
-    assert isinstance(reply, Refusal)
+    reply = parse_reply(encode_refusal(HelloRefusal("<script>", "\x1b[2J" + "x" * 1000)), LISTENER)
+    assert isinstance(reply, HelloRefusal)
     assert reply.code == "REFUSED"
     assert reply.reason.isprintable() and len(reply.reason) <= 300
 

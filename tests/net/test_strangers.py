@@ -13,7 +13,7 @@ from loopback import SPEC, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_unti
 from zmq.utils import z85
 
 from gossip.net import listening
-from gossip.net.security import KeyPair, Refusal, Welcome, make_hello, mint_permit, parse_reply
+from gossip.net.security import HelloRefusal, KeyPair, Welcome, make_hello, mint_permit, parse_reply
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
 
 
@@ -89,7 +89,7 @@ def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeN
     for _ in range(3):
         stranger.say(b"header", b"body")
     reply = parse_reply(stranger.answer(), member.key)
-    assert isinstance(reply, Refusal) and reply.code == "BAD_HELLO"
+    assert isinstance(reply, HelloRefusal) and reply.code == "BAD_HELLO"
     poll_until(lambda: not member._listener._by_fd, member)
     assert member.dropped["NOT_ADMITTED"] == 2
     assert [event.code for event in member.all(LinkRefused)] == ["BAD_HELLO"]
@@ -110,11 +110,11 @@ def test_a_hello_taken_from_another_is_refused(make_node: MakeNode, make_strange
     honest, thief = make_stranger(member), make_stranger(member)
     thief.say(honest.hello())
     reply = parse_reply(thief.answer(), member.key)
-    assert isinstance(reply, Refusal) and reply.code == "BAD_TICKET"
+    assert isinstance(reply, HelloRefusal) and reply.code == "BAD_TICKET"
     assert not member.all(LinkUp)
 
 
-def test_a_routing_id_gives_nobody_anothers_voice_or_mail(make_node: MakeNode, make_stranger: Callable) -> None:
+def test_a_routing_id_lets_nobody_send_or_receive_as_another_peer(make_node: MakeNode, make_stranger: Callable) -> None:
     """Two members claim one routing id: the second is not heard at all, the first keeps what is sent to it."""
     member = make_node()
     victim = make_stranger(member, routing_id=b"twin").enter()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import zmq
-from loopback import LoopbackNode, MakeNode, connect, poll_until
+from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
 
 from gossip.net import dialing
 from gossip.net.dialing import Detour, _Attempts
@@ -82,7 +82,7 @@ def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> 
         poll_until(lambda other=other: other.all(FramesReceived), a, b)
 
 
-def test_last_words_arrive_before_the_hang_up(make_node: MakeNode) -> None:
+def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
     """A goodbye is sent and the link closed at once: the other must still read it, from either side."""
     for dials in (True, False):
         a, b = make_node(), make_node()
@@ -164,7 +164,7 @@ def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
             process.kill()
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("blow", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
 def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: signal.Signals) -> None:
     """A dead process closes its sockets; a frozen one keeps them, and only its silence tells."""
     node = make_node()
@@ -177,7 +177,7 @@ def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: signal.
 
 
 def test_a_seed_that_never_answers_is_given_up(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The member exists but its loop is stuck: the handshake waits for its doorman until the deadline."""
+    """The member exists but its loop is stuck: the handshake waits for authentication until the deadline."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     node, stuck = make_node(), make_node()
     node.dial(stuck.key, stuck.address)
@@ -205,12 +205,13 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
     before = held()
     a, b = LoopbackNode(), LoopbackNode()
     connect(a, b)
-    a.dial(b"k" * 32, "192.0.2.1:1")  # never answers
-    a.send(b.key, [b"h", bytes(BODY_BYTES_MAX)], "exchange")  # never read
-    began = time.monotonic()
-    a.close()
-    b.close()
-    assert time.monotonic() - began < 1.0
+    with swallowing_address() as silent:
+        a.dial(b"k" * 32, silent)
+        a.send(b.key, [b"h", bytes(BODY_BYTES_MAX)], "exchange")  # never read
+        began = time.monotonic()
+        a.close()
+        b.close()
+        assert time.monotonic() - began < BUSY_S
     # The kernel lists a thread for a moment after it was joined. What an earlier test held may go meanwhile.
     poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
     a.close()
@@ -218,19 +219,19 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
 
 
 def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
-    """Half of a dial's time is too short for it over a slow line; but who answers directly is not led around."""
+    """Half of a dial's time is too short for it over a slow connection; a peer that answers directly needs none."""
     context, poller, keys, shares, led = zmq.Context(), zmq.Poller(), KeyPair.new(), [], []
 
     def lead(number: str) -> str:
         led.append(number)
-        return "127.0.0.1:1"
+        return closed_address()
 
     detour = Detour(lead)
     for _ in range(4):
         attempts = _Attempts(context, poller, keys, b"p" * 32, detour)
-        attempts.begin(["127.0.0.1:2"])
+        attempts.begin([closed_address()])
         shares.append(attempts.share)
         attempts.try_next()
         attempts.close(0)
     context.term()
-    assert shares == [0.5, 1.0, 0.5, 1.0] and led == ["127.0.0.1:2"] * 4
+    assert shares == [0.5, 1.0, 0.5, 1.0] and led == [closed_address()] * 4

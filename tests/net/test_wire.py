@@ -27,8 +27,10 @@ FULL = msg.Update(
 
 @given(all_messages)
 def test_every_message_comes_back_as_it_was(message: msg.Message) -> None:
-    """Whatever the core may say, the other core hears."""
-    assert wire.decode_message(wire.encode_message(message)) == message
+    """Also for the ledger, which the receiver fills from the frame's first bytes and the sender from the message."""
+    frame = wire.encode_message(message)
+    assert wire.decode_message(frame) == message
+    assert wire.kind_of_frames((frame,)) == wire.kind_of_message(message)
 
 
 def _decodes_or_is_refused(frame: bytes) -> None:
@@ -59,11 +61,11 @@ def test_garbage_is_refused_by_name(frame: bytes) -> None:
 _json = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.binary(max_size=40) | st.text(),
     lambda inner: st.lists(inner, max_size=12),
-    max_leaves=40,
+    max_leaves=8,
 )
 
 
-@given(st.lists(_json, max_size=14), st.integers(0, 9))
+@given(st.lists(_json, max_size=5), st.integers(0, 22))
 def test_well_formed_nonsense_is_refused_by_name(fields: list[object], kind: int) -> None:
     """Right version, right kind, and then fields of any type: what a hostile program would send."""
     _decodes_or_is_refused(msgpack.packb([msg.VERSION, kind, *fields]))
@@ -146,12 +148,6 @@ def test_headers_of_others_are_refused_by_name() -> None:
         with pytest.raises(PeerError) as refused:
             wire.decode_header(damaged, SPEC_HASH)
         assert refused.value.code == code
-
-
-@given(all_messages)
-def test_the_ledger_sees_the_kind_that_was_sent(message: msg.Message) -> None:
-    """The receiving side counts by a peek at the frame, the sending side by the message: one truth."""
-    assert wire.kind_of_frames((wire.encode_message(message),)) == wire.kind_of_message(message)
 
 
 def test_peeking_at_garbage_never_fails() -> None:

@@ -100,7 +100,7 @@ def test_a_link_brings_everything_in_the_order_it_was_said() -> None:
     assert sent(commands.on_link_up(B, 0.0)) == [(B, 2), (B, 5)]
 
 
-def test_who_knows_less_is_told_but_not_at_every_word() -> None:
+def test_who_knows_less_is_told_but_not_at_every_message() -> None:
     """What it says of itself may be older than what we have just sent it."""
     commands, membership = machine()
     commands.on_command(A, command(2, "pause"), 0.0, ())

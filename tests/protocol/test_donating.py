@@ -120,6 +120,6 @@ def test_who_just_got_its_state_is_named_next(donor: Donor) -> None:
 
 
 def test_a_newcomer_we_had_no_bytes_for_is_awaited(donor: Donor) -> None:
-    """Offers come ten times as often as it asks: without a word for it a donor under a cap never had any to spare."""
+    """Offers come ten times as often as it asks: unless they are refused, a capped donor has no bytes to spare."""
     assert refusal(donor.on_request(key(100), 0, True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

@@ -154,7 +154,7 @@ def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
 
 
 def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membership) -> None:
-    """Those that overlap undo each other. A fast line has nothing to wait for; on a slow one nobody waits for long."""
+    """Those that overlap undo each other. A fast link has nothing to wait for; on a slow one nobody waits for long."""
     rng = random.Random(1)
 
     def begun(round_trip_s: float) -> int:

@@ -1,4 +1,4 @@
-"""A newcomer collects its state from whoever gives it, and trusts it only after a look."""
+"""A newcomer collects its state from whoever gives it, and trusts it only after an evaluation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from gossip.protocol.newcomers.joining import (
     WINDOW,
     Joiner,
 )
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 
 A, B, C, D = b"a" * 32, b"b" * 32, b"c" * 32, b"d" * 32
 FRAGMENTS = 10
@@ -343,7 +343,7 @@ def test_doubts_keep_nobody_out_for_long(reachable: int, doubts: int) -> None:
 
 
 def test_what_the_swarm_has_learnt_during_a_slow_download_is_no_reason_for_doubt() -> None:
-    """Else a newcomer on a bad line would fetch parts again and again, and never train."""
+    """Else a newcomer on a bad connection would fetch parts again and again, and never train."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
 
     def all_say(sequence: int, accuracy: float) -> None:
@@ -390,7 +390,7 @@ def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
 
 def hopeless_at(joiner: Joiner, until_s: float) -> tuple[float, str, list[float]]:
     """When and why it ends, and when it said before that there is no donor."""
-    progress, said, now = Progress(joiner._membership, 10**9), [], 0.0
+    progress, said, now = RunProgress(joiner._membership, 10**9), [], 0.0
     while now < until_s:
         said += [now] * names(joiner.on_tick(now, [C])).count("no_donor")
         if why := joiner.why_hopeless(progress, now):
@@ -419,7 +419,7 @@ def test_who_holds_part_of_a_state_waits_out_a_longer_partition(joiner: Joiner) 
 def test_a_member_that_comes_back_with_a_state_ends_the_waiting() -> None:
     """A restart from its checkpoint is as good as any."""
     joiner = joiner_among(of(A, Phase.JOINING))
-    progress = Progress(joiner._membership, 10**9)
+    progress = RunProgress(joiner._membership, 10**9)
     joiner.on_tick(0.0, [A])
     joiner._membership.on_updates(A, (of(A, sequence=2),), ALONE_MAX_S - 1)
     assert asked(joiner.on_tick(ALONE_MAX_S - 1, [A]))

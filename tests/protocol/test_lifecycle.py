@@ -27,7 +27,7 @@ from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import Commands
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B = b"m" * 32, b"a" * 32, b"b" * 32
@@ -66,7 +66,7 @@ class Life:
         rng = random.Random(1)
         self.membership = Membership(ME, "m:1", rng)
         self.links = Links(self.membership, rng)
-        self.progress = Progress(self.membership, TOTAL)
+        self.progress = RunProgress(self.membership, TOTAL)
         self.commands = Commands(self.membership)
         self.saving = CheckpointTiming(60.0)
         former = self.resumed or Resumed()
@@ -95,7 +95,7 @@ class Life:
         return self.do(self.machine.on_tick(self.now))
 
     def order(self, name: str, value: str = "") -> list[ev.Effect]:
-        """The owner's word."""
+        """The owner's command."""
         command = Command(self.commands.sequence + 1, name, value, b"s" * 64)
         self.commands.on_command(A, command, self.now, ())
         return self.do(self.machine.obey(self.now))
@@ -125,7 +125,7 @@ class Life:
 
 
 def test_where_the_state_comes_from() -> None:
-    """One word says it: a founder's is its own, a newcomer's the swarm's, and who comes back does not know yet."""
+    """A founder's state is its own, a newcomer's is the swarm's, and a node that comes back does not know yet."""
     founder, newcomer, back = Life(), Life(SEEDS), Life(SEEDS, BACK)
     assert [life.machine.source for life in (founder, newcomer, back)] == [Source.OWN, Source.SWARM, Source.UNDECIDED]
     assert [life.machine.phase for life in (founder, newcomer, back)] == [Phase.TRAINING, Phase.JOINING, Phase.JOINING]

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from gossip.protocol.connections.links import GRACE_S, LINKS_MAX, LINKS_WANTED, LOOK_EVERY_S, RETRY_MAX_S, Links
+from gossip.protocol.connections.links import CHECK_EVERY_S, GRACE_S, LINKS_MAX, LINKS_WANTED, RETRY_MAX_S, Links
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Parting, Phase, State, Status, Update
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S
@@ -44,8 +44,8 @@ def dialed(effects: list[ev.Effect]) -> list[bytes]:
 def play(links: Links, seconds: float, start: float = 0.0) -> list[tuple[float, bytes]]:
     """Every dial within that time, with its time; all of them are refused."""
     dials = []
-    for look in range(int(seconds / LOOK_EVERY_S)):
-        now = start + look * LOOK_EVERY_S
+    for check in range(int(seconds / CHECK_EVERY_S)):
+        now = start + check * CHECK_EVERY_S
         for peer in dialed(links.on_tick(now)):
             dials.append((now, peer))
             links.on_link_refused(peer, "x:1", "UNREACHABLE", "nobody there", now)
@@ -102,7 +102,7 @@ def test_many_dead_cost_no_storm(links: Links) -> None:
 
 
 def test_a_link_is_parted_from_politely(links: Links) -> None:
-    """The other end would take a link that breaks without a word for a crash."""
+    """The other end would take a link that breaks unannounced for a crash."""
     for number in range(LINKS_MAX):
         links.on_link_up(key(number), False, float(number))
     effects = links.on_link_up(key(99), False, 50.0)
@@ -126,8 +126,8 @@ def test_links_are_rotated_where_there_are_others(links: Links) -> None:
     """One per half minute or so: over time that mixes like random peers, for 1 kB each."""
     learn(links, *map(key, range(30)))
     parted = 0
-    for look in range(240):
-        now = look * LOOK_EVERY_S
+    for check in range(240):
+        now = check * CHECK_EVERY_S
         for effect in links.on_tick(now):
             if isinstance(effect, ev.Dial):
                 links.on_link_up(effect.peer, True, now)
@@ -141,11 +141,11 @@ def test_links_are_rotated_where_there_are_others(links: Links) -> None:
 def test_a_small_swarm_rotates_nothing(links: Links) -> None:
     """Everybody is linked with everybody: closing a link would only have it opened again."""
     learn(links, *map(key, range(4)))
-    for look in range(240):
-        effects = links.on_tick(look * LOOK_EVERY_S)
+    for check in range(240):
+        effects = links.on_tick(check * CHECK_EVERY_S)
         assert not any(isinstance(effect, ev.HangUp) for effect in effects)
         for peer in dialed(effects):
-            links.on_link_up(peer, True, look * LOOK_EVERY_S)
+            links.on_link_up(peer, True, check * CHECK_EVERY_S)
 
 
 def test_a_storm_of_newcomers_pushes_out_neither_training_nor_a_transfer(links: Links) -> None:
@@ -173,14 +173,14 @@ def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
     """At once after each other, and quickly: only after the last of them do we wait."""
     learn(links, key(1), address="a:1,b:1")
     dials = []
-    for look in range(120):
-        for effect in links.on_tick(now := look * LOOK_EVERY_S):
+    for check in range(120):
+        for effect in links.on_tick(now := check * CHECK_EVERY_S):
             if isinstance(effect, ev.Dial):
                 dials.append((now, effect.address))
                 assert effect.connect_s < DIAL_PATIENCE_S
                 links.on_link_refused(key(1), effect.address, "UNREACHABLE", "", now)
     assert [address for _, address in dials[:6]] == ["a:1", "b:1"] * 3
-    assert all(second[0] - first[0] <= LOOK_EVERY_S for first, second in zip(dials[::2], dials[1::2], strict=False))
+    assert all(second[0] - first[0] <= CHECK_EVERY_S for first, second in zip(dials[::2], dials[1::2], strict=False))
     assert dials[-1][0] - dials[-3][0] > 5, "and yet it backs off"
 
 

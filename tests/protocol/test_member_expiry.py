@@ -10,7 +10,7 @@ from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.members.member import Member
 from gossip.protocol.members.member_table import GONE_KEPT, KEPT_S, forgettable
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Membership
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 
 ME = b"m" * 32
 
@@ -32,7 +32,7 @@ def test_the_newest_thousand_are_kept() -> None:
 def test_a_swarm_that_churns_for_months_has_room() -> None:
     """A full table once refused every newcomer: the longest gone make way, and the swarm's clock stands."""
     membership = Membership(ME, "m:1", random.Random(1))
-    progress = Progress(membership, 10**9)
+    progress = RunProgress(membership, 10**9)
     progress.begin(0, 0.0)
     for number in range(MEMBERS_KNOWN_MAX + 500):
         peer = number.to_bytes(32, "big")

@@ -39,7 +39,7 @@ def sent(effects: list[ev.Effect], kind: type) -> list[tuple[bytes, msg.Message]
 
 @pytest.fixture
 def membership() -> Membership:
-    """Knows A, B and C, each by its own word."""
+    """Knows A, B and C, each by its own report."""
     table = Membership(ME, "m:1", random.Random(1))
     for key in (A, B, C):
         table.on_updates(key, (say(key),), 0.0)
@@ -73,7 +73,7 @@ def probe_of(membership: Membership, target: bytes, now: float) -> int:
 
 
 def test_a_reported_death_is_no_more_than_a_suspicion(membership: Membership) -> None:
-    """Anybody can say anything of others: only our own look, or silence, buries a member."""
+    """Anybody can say anything of others: only our own probe, or silence, makes a member dead."""
     assert names(membership.on_updates(A, (say(B, State.DEAD),), 1.0)) == ["member_suspect"]
     assert membership.is_alive(B)
     wait(membership, 1.0, SUSPICION_S)
@@ -201,7 +201,7 @@ def test_a_sample_names_the_living_first(membership: Membership) -> None:
 
 
 def test_after_the_goodbye_nothing_is_refuted(membership: Membership) -> None:
-    """Otherwise our own last words would bring us back."""
+    """Otherwise our own last reports would bring us back."""
     effects = membership.leave([A, B])
     assert [news.updates[0].state for _, news in sent(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
     assert membership.on_updates(A, (say(ME, State.DEAD),), 1.0) == []
@@ -239,7 +239,7 @@ def test_who_answers_slowly_is_given_longer() -> None:
     answer(A, 1.5)
     answer(A, 1.2)
     assert probes.patience_s(A) == PATIENCE * 1.2
-    assert probes.patience_s(B) == PATIENCE * 1.2, "of whom we know nothing: it may well be our own line"
+    assert probes.patience_s(B) == PATIENCE * 1.2, "of whom we know nothing: it may well be our own connection"
     answer(A, 3600.0)
     assert probes.patience_s(A) == PATIENCE * 1.5, "it slept once"
     answer(B, 0.01)
@@ -293,7 +293,7 @@ def test_a_helpers_answer_counts_and_a_strangers_does_not(membership: Membership
     assert membership.probes == 0
 
 
-def test_we_look_for_others_over_links_we_have(membership: Membership) -> None:
+def test_we_probe_for_others_over_links_we_have(membership: Membership) -> None:
     """And pass on the answer under the asker's own number."""
     ((target, ping),) = sent(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
     assert target == B
@@ -328,7 +328,7 @@ def test_the_dead_are_probed_where_a_link_leads_to_them(membership: Membership) 
 
 
 def test_who_is_not_heard_of_for_long_is_suspected(membership: Membership) -> None:
-    """Links are few: a member may die while nobody is linked to it, and nobody would ever look."""
+    """Links are few: a member may die while nobody is linked to it, and nobody would ever probe it."""
     for now in range(60):
         membership.on_updates(A, (say(A, sequence=now + 2), say(B, sequence=now + 2)), float(now))
         membership.on_tick(float(now), [])

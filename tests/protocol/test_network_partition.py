@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 from test_links import ME, bury, key, learn, play
 
-from gossip.protocol.connections.links import CONNECT_QUICKLY_S, LOOK_EVERY_S, Links
+from gossip.protocol.connections.links import CHECK_EVERY_S, CONNECT_QUICKLY_S, Links
 from gossip.protocol.connections.network_partition import PATIENCE_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import State
@@ -22,12 +22,12 @@ def links() -> Links:
 
 
 def test_a_lost_half_is_dialed_in_turn_twice_a_second(links: Links) -> None:
-    """Whoever of them is dialed first after the cut is mended brings the others back."""
+    """Whoever of them is dialed first after the cut has healed brings the others back."""
     learn(links, key(4), key(5), address="")
     bury(links, key(1), key(2), key(3), now=1.0)
     dials = play(links, 30, start=1.0)
     times = [now for now, _ in dials]
-    assert len(dials) >= 60 and max(b - a for a, b in itertools.pairwise(times)) <= LOOK_EVERY_S
+    assert len(dials) >= 60 and max(b - a for a, b in itertools.pairwise(times)) <= CHECK_EVERY_S
     counts = Counter(peer for _, peer in dials)
     assert max(counts.values()) - min(counts.values()) <= 5
 
@@ -35,7 +35,7 @@ def test_a_lost_half_is_dialed_in_turn_twice_a_second(links: Links) -> None:
 def test_a_swallowed_dial_does_not_hold_up_the_next(links: Links) -> None:
     """Nobody answers behind a cut: the next of them is dialed while we wait, and no wait is long."""
     bury(links, *map(key, range(8)), now=1.0)
-    effects = [effect for look in range(4) for effect in links.on_tick(1.0 + look * LOOK_EVERY_S)]
+    effects = [effect for check in range(4) for effect in links.on_tick(1.0 + check * CHECK_EVERY_S)]
     quick = [effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == CONNECT_QUICKLY_S]
     assert len(quick) == len({dial.peer for dial in quick}) == 4
 
@@ -60,14 +60,14 @@ def test_a_few_of_many_are_no_partition(links: Links) -> None:
 
 
 def test_in_the_end_the_lost_are_dead_like_others(links: Links) -> None:
-    """After ten minutes one dial each in half a minute; and the two lines of the story are told once."""
+    """After ten minutes one dial each in half a minute; and each of the two events is logged once."""
     learn(links, key(4), address="")
     bury(links, key(1), key(2), now=1.0)
     told = []
-    for look in range(int((PATIENCE_S + 60) / LOOK_EVERY_S)):
-        for effect in links.on_tick(1.0 + look * LOOK_EVERY_S):
+    for check in range(int((PATIENCE_S + 60) / CHECK_EVERY_S)):
+        for effect in links.on_tick(1.0 + check * CHECK_EVERY_S):
             if isinstance(effect, ev.Dial):
-                links.on_link_refused(effect.peer, effect.address, "UNREACHABLE", "", 1.0 + look * LOOK_EVERY_S)
+                links.on_link_refused(effect.peer, effect.address, "UNREACHABLE", "", 1.0 + check * CHECK_EVERY_S)
             elif isinstance(effect, ev.Emit):
                 told.append(effect.name)
     assert told == ["partition_suspected", "partition_over"]

@@ -88,7 +88,7 @@ def test_a_refutation_does_not_wait_for_the_next_probe() -> None:
 
 
 def test_a_link_parted_from_is_no_crash() -> None:
-    """The same LinkDown, with and without a word before."""
+    """The same LinkDown, with and without a Parting before."""
     me = node()
     meet(me, A)
     me.handle(ev.MessageReceived(A, msg.Parting()), 1.0)
@@ -194,7 +194,7 @@ def test_a_run_made_longer_is_still_longer_after_a_restart() -> None:
     assert not back.progress.is_over and back.progress.fraction < 0.5
 
 
-def test_who_starts_into_a_pause_saves_the_owners_words_at_once() -> None:
+def test_who_starts_into_a_pause_saves_the_owners_commands_at_once() -> None:
     """It holds a state, so a crash of everybody may not lose a command either."""
     me = node()
     me.handle(commanded(5, "pause"), 0.5)
@@ -206,7 +206,7 @@ def test_who_starts_into_a_pause_saves_the_owners_words_at_once() -> None:
 
 
 def test_a_peer_is_given_up_only_once_all_its_addresses_are_refused() -> None:
-    """Behind a router one of two is always refused, and quickly: its word is still to come."""
+    """Behind a router one of two is always refused, and quickly: its report is still to come."""
     back = resumed_from(node(), seeds=((A, "192.0.2.5:7700,198.51.100.4:7700"),))
     back.start(0.0)
     back.handle(LinkRefused(A, "192.0.2.5:7700", "UNREACHABLE", "no route"), 0.01)

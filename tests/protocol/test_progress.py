@@ -10,7 +10,7 @@ import pytest
 
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.run_state.progress import LOOKS, Progress
+from gossip.protocol.run_state.progress import EVALUATIONS, RunProgress
 
 A, B = b"a" * 32, b"b" * 32
 
@@ -20,17 +20,17 @@ def membership() -> Membership:
     return Membership(b"m" * 32, "m:1", random.Random(1))
 
 
-def train(progress: Progress, seconds: float, since: float = 0.0) -> int:
-    """100 samples a second, reported every second. Returns how many looks were due."""
-    looks = 0
+def train(progress: RunProgress, seconds: float, since: float = 0.0) -> int:
+    """100 samples a second, reported every second. Returns how many evaluations were due."""
+    evaluations = 0
     for second in range(1, int(seconds) + 1):
         progress.on_steps(int(100 * (since + second)), since + second)
-        looks += progress.look_is_due()
-    return looks
+        evaluations += progress.evaluation_is_due()
+    return evaluations
 
 
-def begun(membership: Membership, samples_total: int = 10**9, time_s: float = math.inf) -> Progress:
-    progress = Progress(membership, samples_total, time_s)
+def begun(membership: Membership, samples_total: int = 10**9, time_s: float = math.inf) -> RunProgress:
+    progress = RunProgress(membership, samples_total, time_s)
     progress.begin(0, 0.0)
     return progress
 
@@ -45,10 +45,10 @@ def begun(membership: Membership, samples_total: int = 10**9, time_s: float = ma
 def test_the_first_bound_reached_ends_the_run(
     membership: Membership, samples_total: int, time_s: float, why: str
 ) -> None:
-    """And a share stays a share. Forty looks make the picture, however a run is bounded."""
+    """And a share stays a share. Forty evaluations make the plot, however a run is bounded."""
     progress = begun(membership, samples_total, time_s)
-    assert train(progress, 50) == LOOKS // 2 and progress.fraction == pytest.approx(0.5) and not progress.is_over
-    assert train(progress, 100, since=50) == LOOKS // 2
+    assert train(progress, 50) == EVALUATIONS // 2 and progress.fraction == pytest.approx(0.5) and not progress.is_over
+    assert train(progress, 100, since=50) == EVALUATIONS // 2
     assert progress.fraction == 1.0 and progress.end == why and membership.status.wants_end
 
 
@@ -58,7 +58,7 @@ def test_steps_that_were_only_expected_do_not_end_the_run(membership: Membership
     for half in range(1, 21):
         progress.on_steps(50 * half, half / 2)
     progress.advance(11.0)
-    assert progress.fraction == 1.0 and progress.look_is_due() and not progress.is_over
+    assert progress.fraction == 1.0 and progress.evaluation_is_due() and not progress.is_over
     progress.on_steps(1_049, 11.01)
     assert not progress.is_over
     progress.on_steps(1_050, 11.02)
@@ -75,7 +75,7 @@ def test_the_swarm_is_told(membership: Membership) -> None:
 
 def test_a_wish_of_our_own_is_told_until_we_leave(membership: Membership) -> None:
     """A node stopped by its user leaves no vote behind."""
-    progress = Progress(membership, 10**9, target_accuracy=0.9)
+    progress = RunProgress(membership, 10**9, target_accuracy=0.9)
     progress.begin(0, 0.0)
     for key in (A, B):
         update = Update(key, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING))
@@ -87,8 +87,8 @@ def test_a_wish_of_our_own_is_told_until_we_leave(membership: Membership) -> Non
 
 
 def test_what_a_newcomer_hears_of_the_end_is_no_verdict(membership: Membership) -> None:
-    """The first it meets may lie: with more voices the median moves, and so does what it believes."""
-    progress = Progress(membership, 10_000)
+    """The first it meets may lie: with more reports the median moves, and so does what it believes."""
+    progress = RunProgress(membership, 10_000)
     for key, reads in ((A, 10**15), (B, 100)):
         status = Status(1, Phase.TRAINING, swarm_samples=reads)
         membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
@@ -98,22 +98,22 @@ def test_what_a_newcomer_hears_of_the_end_is_no_verdict(membership: Membership) 
     assert progress.fraction == 0.01 and not progress.is_over
 
 
-def test_a_joiner_takes_no_look_that_is_past(membership: Membership) -> None:
-    """It begins at the swarm's place, and looks where the next one is due."""
+def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) -> None:
+    """It begins at the swarm's place, and evaluates where the next one is due."""
     update = Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
     membership.on_updates(A, (update,), 0.0)
     progress = begun(membership, 10_000)
-    assert progress.fraction == 0.5 and not progress.look_is_due()
+    assert progress.fraction == 0.5 and not progress.evaluation_is_due()
 
 
 def test_a_later_life_goes_on_where_the_former_ended(membership: Membership) -> None:
-    """Samples, time and looks."""
+    """Samples, time and evaluations."""
     before = begun(membership, 10_000)
     train(before, 50)
-    after = Progress(membership, 10_000)
+    after = RunProgress(membership, 10_000)
     after.restore(json.loads(json.dumps(before.notes())))
     after.begin(5_000, 1_000.0)
-    assert (after.samples, after.run_s, after.look_is_due()) == (5_000, 50.0, False)
+    assert (after.samples, after.run_s, after.evaluation_is_due()) == (5_000, 50.0, False)
 
 
 @pytest.mark.parametrize("made", [1_000, 1_020, 1_049])
@@ -124,7 +124,7 @@ def test_a_later_life_begins_with_the_steps_that_were_made_not_those_expected(
     before = begun(membership, 1_050)
     train(before, 10)
     before.advance(11.0)
-    after = Progress(membership, 1_050)
+    after = RunProgress(membership, 1_050)
     after.restore(json.loads(json.dumps(before.notes())))
     after.begin(made, 1_000.0)
     assert before.samples == 1_100 and after.samples == made and not after.is_over

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.resuming import FAR_AHEAD, FIRST_WORD_S, Resuming, Source
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.newcomers.resuming import FAR_AHEAD, FIRST_REPORT_S, Resuming, Source
+from gossip.protocol.run_state.progress import RunProgress
 
 A, B = b"a" * 32, b"b" * 32
 TOTAL = 1_000_000
@@ -23,7 +23,7 @@ class Back:
 
     def __init__(self, samples: int = SAVED, run_s: float = 0.0) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
-        self.progress = Progress(self.membership, TOTAL, time_s=1_000.0)
+        self.progress = RunProgress(self.membership, TOTAL, time_s=1_000.0)
         notes = {"samples": samples, "run_s": run_s, "ordinary": 0.0, "entries": {}, "looks": 0}
         self.progress.restore(notes | {"stopping": {"best": 0.0, "looks_since": 0}})
         self.resuming = Resuming(self.progress)
@@ -38,7 +38,7 @@ class Back:
         self.resuming.on_members(peer)
 
     def is_overtaken_by(self, peer: bytes, samples: int) -> bool:
-        """Once its word is heard."""
+        """Once its report is heard."""
         reading = self.progress.reading
         self.hear(peer, Phase.TRAINING, samples=samples)
         return self.resuming.is_overtaken(reading)
@@ -47,12 +47,12 @@ class Back:
 def alone() -> Back:
     """One that has heard nobody, and trains."""
     back = Back()
-    back.resuming.choose(FIRST_WORD_S)
-    back.progress.begin(0, FIRST_WORD_S)
+    back.resuming.choose(FIRST_REPORT_S)
+    back.progress.begin(0, FIRST_REPORT_S)
     return back
 
 
-def test_the_word_of_one_that_trains_decides_at_once() -> None:
+def test_the_report_of_one_that_trains_decides_at_once() -> None:
     """Of donors that stand where we do nothing is transferred, of those far ahead all."""
     for ahead, source in ((0.9 * FAR_AHEAD, Source.OWN), (1.1 * FAR_AHEAD, Source.SWARM), (-0.3, Source.OWN)):
         back = Back()
@@ -79,8 +79,8 @@ def test_when_nobody_is_left_to_wait_for_it_goes_on() -> None:
     back.resuming.on_refused(B, "b:2")
     assert back.resuming.choose(0.1) == Source.OWN
     silent = Back()
-    assert silent.resuming.choose(FIRST_WORD_S - 0.1) == Source.UNDECIDED
-    assert silent.resuming.choose(FIRST_WORD_S) == Source.OWN and silent.resuming.is_open
+    assert silent.resuming.choose(FIRST_REPORT_S - 0.1) == Source.UNDECIDED
+    assert silent.resuming.choose(FIRST_REPORT_S) == Source.OWN and silent.resuming.is_open
 
 
 def test_a_swarm_that_turns_up_late_overtakes_who_has_hardly_begun() -> None:
@@ -95,7 +95,7 @@ def test_a_swarm_that_turns_up_late_overtakes_who_has_hardly_begun() -> None:
 
 
 def test_a_clock_that_leaps_to_the_swarms_does_not_hide_it() -> None:
-    """Who begins by the word of one or two jumps to the others' reading within seconds: it stood elsewhere before."""
+    """Who begins by the report of one or two jumps to the others' reading within seconds: it stood elsewhere before."""
     back = Back()
     back.hear(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert back.resuming.choose(0.1) == Source.OWN
@@ -107,20 +107,20 @@ def test_a_clock_that_leaps_to_the_swarms_does_not_hide_it() -> None:
 
 @given(saved=st.lists(st.integers(1, TOTAL - 1), min_size=2, max_size=6), draw=st.randoms(use_true_random=False))
 def test_of_those_that_come_back_together_one_at_least_goes_on(saved: list[int], draw: random.Random) -> None:
-    """If each waited for another's state, nobody would have one to give. Words travel in any order, and are late."""
+    """If each waited for another's state, nobody would have one to give. Reports travel in any order, and are late."""
     swarm = {bytes([number]) * 32: Back(samples) for number, samples in enumerate(saved)}
     said: list[tuple[bytes, Phase, int]] = []
     for step in range(80):
         me, back = draw.choice(list(swarm.items()))
         now = step / 10
         back.progress.advance(now)
-        words = [word for word in said if word[0] != me]
+        reports = [report for report in said if report[0] != me]
         before = back.progress.reading
-        if words and draw.random() < 0.7:
-            peer, phase, samples = draw.choice(words)
+        if reports and draw.random() < 0.7:
+            peer, phase, samples = draw.choice(reports)
             back.hear(peer, phase, samples=samples)
         if back.source == Source.UNDECIDED:
-            back.source = back.resuming.choose(FIRST_WORD_S if draw.random() < 0.3 else 0.0)
+            back.source = back.resuming.choose(FIRST_REPORT_S if draw.random() < 0.3 else 0.0)
             if back.source == Source.OWN:
                 back.progress.begin(0, now)
         elif back.source == Source.OWN and back.resuming.is_overtaken(before):
@@ -139,6 +139,6 @@ def test_how_far_is_measured_by_the_length_the_run_has_now(by_time: bool) -> Non
         back.progress._time_s = 10_000.0
         back.hear(A, Phase.TRAINING, samples=1, run_s=3_000.0)
     else:
-        back.progress.samples_total = 10 * TOTAL  # the owner's word comes before the members'
+        back.progress.samples_total = 10 * TOTAL  # the owner's command comes before the members'
         back.hear(A, Phase.TRAINING, samples=3 * TOTAL)
     assert back.resuming.choose(0.1) == Source.SWARM

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from gossip.protocol.ending.final_eval import WAIT_S, LastLook
+from gossip.protocol.ending.final_eval import WAIT_S, FinalEvaluation
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.scores import Scores
@@ -45,7 +45,7 @@ def test_many_classes_are_told_in_turn() -> None:
 
 
 def test_who_left_early_counts_no_more() -> None:
-    """Its last figures are those of an early model. Who left after the last look has the same model as we."""
+    """Its last figures are those of an early model. Who left after the last evaluation has the same model as we."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     told(membership, B, ((0, 1, 9),))
@@ -57,15 +57,15 @@ def test_who_left_early_counts_no_more() -> None:
     assert scores.by_class() == {1: (8, 9)}
 
 
-def test_the_last_look_waits_for_everybody_s_counts_but_not_for_ever() -> None:
+def test_the_final_evaluation_waits_for_everybodys_counts_but_not_for_ever() -> None:
     """All end with the same accuracy; one that hangs costs ten seconds."""
     membership = Membership(A, "h:1", random.Random(1))
-    look, scores = LastLook(membership), Scores(membership)
+    evaluation, scores = FinalEvaluation(membership), Scores(membership)
     told(membership, B, ((0, 1, 9),))
-    look.begin(100.0)
-    assert not look.is_over(100.5)
+    evaluation.begin(100.0)
+    assert not evaluation.is_over(100.5)
     scores.on_evaluated(((0, 8, 10),), is_last=True)
-    assert not look.is_over(101.0)
-    assert look.is_over(100.0 + WAIT_S)
+    assert not evaluation.is_over(101.0)
+    assert evaluation.is_over(100.0 + WAIT_S)
     told(membership, B, ((0, 2, 9),), sequence=2, has_last_scores=True)
-    assert look.is_over(102.0)
+    assert evaluation.is_over(102.0)

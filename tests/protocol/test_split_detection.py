@@ -23,7 +23,7 @@ def table(sees: int, others: int = 0) -> Membership:
 
 
 def watch(views: SplitDetection, seconds: float, start: float = 0.0) -> list[ev.Effect]:
-    return [effect for look in range(int(seconds)) for effect in views.on_tick(start + look, [A])]
+    return [effect for check in range(int(seconds)) for effect in views.on_tick(start + check, [A])]
 
 
 def test_a_lasting_difference_is_told_and_asked_about() -> None:

@@ -35,7 +35,7 @@ def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) 
 
 
 def test_more_than_half_is_needed(membership: Membership) -> None:
-    """Half is not enough, a newcomer has no voice, and who settles wants the end."""
+    """Half is not enough, a newcomer has no vote, and a member in the final averaging wants the end."""
     stopping = Stopping(membership)
     for who in range(1, 4):
         hear(membership, who, wants_end=False)
@@ -60,7 +60,7 @@ def test_who_left_after_the_end_is_remembered(membership: Membership) -> None:
 
 
 def test_a_vote_that_has_ended_somebody_cannot_be_taken_back(membership: Membership) -> None:
-    """Two members hold unlike data, and reach the target a moment apart. One counts the other's vote and ends."""
+    """Two members hold non-IID data, and reach the target a moment apart. One counts the other's vote and ends."""
     stopping = Stopping(membership, target_accuracy=0.9)
     hear(membership, 1, wants_end=False)
     stopping.on_evaluation(0.91)
@@ -92,7 +92,7 @@ LIES = {
 @pytest.mark.parametrize("lie", LIES)
 @pytest.mark.parametrize("wanting", [2, 12])
 def test_what_one_member_says_of_others_ends_nothing(membership: Membership, lie: str, wanting: int) -> None:
-    """Forty names in one message ended everybody's run; nor does it take from anybody the voice it has."""
+    """Forty names in one message ended everybody's run; nor does it take from anybody the vote it has."""
     stopping = Stopping(membership)
     for who in range(1, 21):
         hear(membership, who, wants_end=who <= wanting)
@@ -100,7 +100,7 @@ def test_what_one_member_says_of_others_ends_nothing(membership: Membership, lie
     assert bool(stopping.verdict(votes_itself=True, now=1.0)) == (wanting > 10)
 
 
-def test_who_comes_only_to_leave_has_no_voice(membership: Membership) -> None:
+def test_who_comes_only_to_leave_has_no_vote(membership: Membership) -> None:
     """One link could bring a hundred of them, one after the other."""
     stopping = Stopping(membership)
     hear(membership, 1, wants_end=False)
@@ -109,7 +109,7 @@ def test_who_comes_only_to_leave_has_no_voice(membership: Membership) -> None:
     assert stopping.verdict(votes_itself=True, now=0.0) == ""
 
 
-def test_an_old_word_counts_no_more(membership: Membership) -> None:
+def test_an_old_report_counts_no_more(membership: Membership) -> None:
     """Links change: what a neighbour of an hour ago wanted must not keep its successors from ending."""
     stopping = Stopping(membership)
     for who in range(1, 12):
@@ -122,7 +122,7 @@ def test_an_old_word_counts_no_more(membership: Membership) -> None:
     assert stopping.verdict(votes_itself=True, now=now)
 
 
-def test_a_plateau_is_so_many_looks_without_progress(membership: Membership) -> None:
+def test_a_plateau_is_so_many_evaluations_without_progress(membership: Membership) -> None:
     """A thousandth is progress, less is noise; a dip that is made good is none; a later life remembers."""
     stopping = Stopping(membership, plateau=3)
     for accuracy in (0.5, 0.5005, 0.4, 0.501, 0.5, 0.5015):

@@ -10,7 +10,7 @@ import pytest
 
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase, Status
-from gossip.protocol.run_state.progress import LOOKS
+from gossip.protocol.run_state.progress import EVALUATIONS
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
@@ -170,7 +170,7 @@ def test_a_run_bounded_by_time() -> None:
     why, apart_s = ends(swarm)
     assert why - {FOLLOWED} == {"the run is over: its time limit of 30 s has passed"} and apart_s < 2
     assert 30 < swarm.world.now() < 35
-    assert all(LOOKS - 2 <= len(node.said("evaluated")) <= LOOKS for node in swarm.nodes.values())
+    assert all(EVALUATIONS - 2 <= len(node.said("evaluated")) <= EVALUATIONS for node in swarm.nodes.values())
 
 
 class _Good(IdleWorkers):

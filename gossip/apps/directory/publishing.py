@@ -127,7 +127,7 @@ def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     if found.permit is None:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
     with client_of(found) as client:
-        client.look()
+        client.refresh()
         swarm, living = report_now(client, {})["swarm"], [seen.update for seen in client.living()]
     if not any(member.address for member in living):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")

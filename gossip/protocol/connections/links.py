@@ -27,7 +27,7 @@ from gossip.protocol.members.membership import Membership, is_trained
 LINKS_WANTED = 8
 LINKS_MAX = 16
 ROTATE_EVERY_S = 30.0  # on average
-LOOK_EVERY_S = 0.5  # time between two checks whether to dial or to close a link
+CHECK_EVERY_S = 0.5  # time between two checks whether to dial or to close a link
 # Of two nodes that can reach each other, the one with the lower key dials; the other waits this long before it dials
 # too. Without that rule every pair of a small swarm opens two connections. A node with fewer than LINKS_FEW links does
 # not wait: a newcomer needs a second donor.
@@ -88,8 +88,8 @@ class Links:
     def next_deadline(self) -> float:
         return self._next_check_at
 
-    def look_soon(self, now: float) -> None:
-        """Members have changed: check at the next tick instead of after LOOK_EVERY_S."""
+    def check_soon(self, now: float) -> None:
+        """Members have changed: check at the next tick instead of after CHECK_EVERY_S."""
         self._next_check_at = min(self._next_check_at, now)
 
     def on_members(self, peer: bytes, updates: Iterable[Update], now: float) -> None:
@@ -97,7 +97,7 @@ class Links:
         for lost in self._split_detection.on_members(peer, updates):
             self._retry.pop(lost, None)
             self._next_lost_at = now
-        self.look_soon(now)
+        self.check_soon(now)
 
     def dial_seed(self, peer: bytes, address: str) -> list[Effect]:
         """Dial a seed that a ticket names; it need not be a known member."""
@@ -171,7 +171,7 @@ class Links:
     def on_tick(self, now: float) -> list[Effect]:
         if now < self._next_check_at:
             return []
-        self._next_check_at = now + LOOK_EVERY_S
+        self._next_check_at = now + CHECK_EVERY_S
         missing = max(0, LINKS_WANTED - len(self.up) - len(self._dialing))
         shall_rotate = self._rotate_at is not None and now >= self._rotate_at
         effects: list[Effect] = []

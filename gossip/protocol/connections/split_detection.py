@@ -12,7 +12,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import MembersRequest, State, Update
 from gossip.protocol.members.membership import Membership
 
-LOOK_EVERY_S = 1.0
+CHECK_EVERY_S = 1.0
 # Two counts differ if they are apart by more than DIFFER_MIN members, and by more than DIFFER_SHARE of the larger one.
 DIFFER_MIN = 1
 DIFFER_SHARE = 0.1
@@ -32,7 +32,7 @@ class SplitDetection:
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if now < self._next_at:
             return []
-        self._next_at = now + LOOK_EVERY_S
+        self._next_at = now + CHECK_EVERY_S
         mine = self._membership.members.living + 1
         theirs = {peer: self._count_of(peer) for peer in linked}
         differing = [peer for peer, count in theirs.items() if count not in (0, mine) and _differ(mine, count)]

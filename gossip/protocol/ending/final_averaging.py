@@ -26,12 +26,12 @@ EXCHANGE_EVERY_S = 0.05  # between two checks whether an exchange should begin
 APART, APART_MAX_S = 3.0, 0.5
 # How many times a node offers its whole model after the last member has stopped training: at least, and at most. It
 # goes on beyond the minimum while the last exchange showed a distance above AGREED. Others begin as many exchanges.
-# Eight nodes that exchanged little and often in training are .1 point of accuracy apart after one; but where messages
-# are lost, some nodes leave before they had any. Nodes that exchanged every 32 steps are .3 point apart after two, and
-# .1 after ten.
+# Eight nodes that exchanged little and often in training are 0.1 point of accuracy apart after one; but where messages
+# are lost, some nodes leave before they had any. Nodes that exchanged every 32 steps are 0.3 point apart after two, and
+# 0.1 after ten.
 EXCHANGES, EXCHANGES_MAX = 2, 10
-# Relative distance |x - y| / |x| below which two models agree. Members with unlike data are further from the mean in
-# what their models say: three with other digits each ended up to 5 points apart at .1, and lose 1 point at .04.
+# Relative distance |x - y| / |x| below which two models agree. Members with non-IID data are further from the mean in
+# what their models say: three with other digits each ended up to 5 points apart at 0.1, and lose 1 point at 0.04.
 AGREED = 0.03
 FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
 # With random partners a node goes on while this share fails. One block that has run away can cost 14 points, and it is

@@ -14,8 +14,8 @@ WAIT_S = 10.0  # at most, for our own evaluation and those of the others
 ASK_EVERY_S = 0.1
 
 
-class LastLook:
-    """Of a run that is over. `is_over` says when to leave."""
+class FinalEvaluation:
+    """The evaluation at the end of a run. `is_over` says when to leave."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership

@@ -96,13 +96,13 @@ def _first_hand_vote(member: Member, now: float) -> bool | None:
     It still counts if others report that the member has left. It does not if the member is dead, because only our own
     probes can establish that.
     """
-    word = member.word
-    if word is None or now - member.word_at > VOTE_S or member.state == State.DEAD:
+    report = member.report
+    if report is None or now - member.report_at > VOTE_S or member.state == State.DEAD:
         return None
-    if word.phase in TRAINED:
-        return word.wants_end or word.phase == Phase.SETTLING
+    if report.phase in TRAINED:
+        return report.wants_end or report.phase == Phase.SETTLING
     # A member that came only to leave has no vote: one link could bring any number of those, one after another.
-    return True if word.phase == Phase.DONE and word.wants_end and member.has_trained else None
+    return True if report.phase == Phase.DONE and report.wants_end and member.has_trained else None
 
 
 def _is_majority(votes: list[bool]) -> bool:

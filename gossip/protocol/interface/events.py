@@ -76,7 +76,7 @@ class StepsDone:
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
     are_data_alike: bool = False  # whether the others' data seem to be like ours
-    is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do where data are unlike
+    is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do on non-IID data
     epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
     guess_loss: float = 0.0  # the loss of a guess by how frequent each class is; 0 where that is not known
 

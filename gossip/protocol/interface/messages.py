@@ -332,7 +332,7 @@ class SharedList:
 
 @dataclass(frozen=True, slots=True)
 class SharedRequest:
-    """Asks for PIECE_BYTES of a parcel of samples. Answered by a SHARED payload, or not where the line is busy."""
+    """Asks for PIECE_BYTES of a parcel of samples. Answered by a SHARED payload, unless the connection is busy."""
 
     digest: bytes
     offset: int
@@ -486,7 +486,7 @@ class Header:
 
 
 def is_name(text: str) -> bool:
-    """Can a person be called so? Short text on one line, without control characters or marks that turn it around."""
+    """Is this a valid name? Short text on one line, without control characters or marks that reverse its direction."""
     if len(text) > NAME_CHARS_MAX:
         return False
     # Characters that are new in Unicode (Cn) are let through: not every member's Python knows them yet.

@@ -24,14 +24,14 @@ class Member:
     since: float = 0.0  # when `state` last changed
     cleared_at: float = -math.inf  # when we last heard from it while it was suspect
     sends_left: int = 0  # how many more times its last change is sent to others
-    word: Status | None = None  # the last status it sent to us itself; None once it has left before its run was over
-    word_at: float = 0.0  # when that came
+    report: Status | None = None  # the last status it sent to us itself; None once it has left before its run was over
+    report_at: float = 0.0  # when that came
     has_trained: bool = False  # it has itself sent us a status with one of the phases in TRAINED
     told: Update | None = None  # the last result of `update`, reused until something changes
 
     def __post_init__(self) -> None:
         if self.is_first_hand:
-            self._take_word(self.update(), self.heard_at)
+            self._take_report(self.update(), self.heard_at)
 
     @property
     def is_alive(self) -> bool:
@@ -41,16 +41,16 @@ class Member:
     def hear(self, update: Update, now: float, first_hand: bool) -> bool:
         """Take a status that came from the member itself, or a later one through others. True if `status` changed."""
         if first_hand:
-            self._take_word(update, now)
+            self._take_report(update, now)
         is_later = first_hand or update.status.sequence > self.status.sequence
         if not is_later or update.status == self.status:
             return False
         self.status, self.heard_at, self.is_first_hand, self.told = update.status, now, first_hand, update
         return True
 
-    def _take_word(self, update: Update, now: float) -> None:
+    def _take_report(self, update: Update, now: float) -> None:
         has_gone_early = update.state == State.LEFT and update.status.phase != Phase.DONE
-        self.word, self.word_at = None if has_gone_early else update.status, now
+        self.report, self.report_at = None if has_gone_early else update.status, now
         self.has_trained |= update.status.phase in TRAINED
 
     def update(self) -> Update:

@@ -217,7 +217,7 @@ class Membership:
         if member is None:
             return []
         self._probes.forget(key)
-        member.word = None  # its vote on the end of the run
+        member.report = None  # its vote on the end of the run
         return self._change(member, State.LEFT, now, "banned by the owner")
 
     def on_updates(self, peer: bytes, updates: Sequence[Update], now: float) -> list[Effect]:

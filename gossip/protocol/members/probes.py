@@ -55,7 +55,7 @@ class Probes(dict[int, Probe]):
     def patience_s(self, target: bytes) -> float:
         """Timeout for an answer of `target`.
 
-        With fewer than two measurements, the quickest peer's round trip is used: our own line delays all answers alike.
+        With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
         """
         round_trips_s = self._round_trips_s.get(target, ())
         return max(

@@ -25,7 +25,7 @@ from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effe
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
 from gossip.protocol.newcomers.donor_check import doubtful, liars
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 
 DONORS = 2  # asked at the same time
 WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue
@@ -43,7 +43,7 @@ PATIENCE_MAX_S = 60.0
 # Wait before a donor that refused or timed out is asked again: doubles each time, up to the maximum.
 REST_FIRST_S = 0.5
 REST_MAX_S = 10.0
-LOOK_EVERY_S = 1.0  # time between checks whether there are still donors, and second donors
+CHECK_EVERY_S = 1.0  # time between checks whether there are still donors, and second donors
 LATE_MAX = 64  # timed-out requests whose fragment is still accepted
 ASK_MEMBERS_FIRST_S = 1.0
 ASK_MEMBERS_MAX_S = 10.0
@@ -103,7 +103,7 @@ class Joiner:
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
         self._doubts = 0
-        # Of members when the first fragment came: on a slow line they have learnt much more by the last one.
+        # Of members when the first fragment came: on a slow connection they have learnt much more by the last one.
         self._accuracies: list[float] = []
         self._complete_since = math.inf
         self._alone_since = math.inf
@@ -122,7 +122,7 @@ class Joiner:
         """Donors with open requests."""
         return [peer for peer, record in self._donor_records.items() if record.asked]
 
-    def why_hopeless(self, progress: Progress, now: float, is_stopped: bool = False) -> str:
+    def why_hopeless(self, progress: RunProgress, now: float, is_stopped: bool = False) -> str:
         """Why no member will give us a state any more, in one sentence; "" while one still may."""
         if self.is_done or self._alone_since == math.inf:
             return ""
@@ -142,7 +142,7 @@ class Joiner:
             return math.inf
         silences = [record.progress_at + record.patience_s for record in self._donor_records.values() if record.asked]
         rests = [record.rest_until for record in self._donor_records.values() if record.rest_until > self._ticked_at]
-        return min((self._ticked_at + LOOK_EVERY_S, *silences, *rests))
+        return min((self._ticked_at + CHECK_EVERY_S, *silences, *rests))
 
     # -- Inputs --------------------------------------------------------------------------------------
 
@@ -275,7 +275,7 @@ class Joiner:
         return member is not None and is_trained(member) and (record is None or not record.is_distrusted)
 
     def _knows_enough(self) -> bool:
-        """Are there DONORS that may give us their state? Looks no further once it has found them."""
+        """Are there DONORS that may give us their state? Stops counting once it has found them."""
         return sum(1 for _ in islice(filter(self._may_give, self._membership.members), DONORS)) == DONORS
 
     def _has_use_for(self, peer: bytes) -> bool:

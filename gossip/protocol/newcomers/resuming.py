@@ -17,9 +17,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossip.protocol.run_state.progress import Progress
+from gossip.protocol.run_state.progress import RunProgress
 
-FIRST_WORD_S = 2.0  # longest wait for a message from a member that trains
+FIRST_REPORT_S = 2.0  # longest wait for a message from a member that trains
 FAR_AHEAD = 0.02  # of the run
 ALONE_AFTER_S = 10.0  # without a link for this long, the donors are gone and the node trains on from its own state
 
@@ -38,14 +38,14 @@ class Source(enum.Enum):
     """Where the state comes from that this node trains."""
 
     OWN = "the first node's, or the one on our disk"
-    UNDECIDED = "there is one on our disk, and no word yet of how far the swarm is"
+    UNDECIDED = "there is one on our disk, and no report yet of how far the swarm is"
     SWARM = "members give it"
 
 
 class Resuming:
     """Call `choose` until it has decided; then, if we keep our own state, `is_overtaken` after every message."""
 
-    def __init__(self, progress: Progress) -> None:
+    def __init__(self, progress: RunProgress) -> None:
         self._progress = progress
         self._waits_for: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
         # The swarm's clock in the checkpoint, in samples and seconds. As a share of the run it would be wrong if the
@@ -62,7 +62,7 @@ class Resuming:
         """Wait for these members, which are being dialed. seeds: (key, addresses), tried one after the other."""
         self._waits_for = {peer: addresses.split(",") for peer, addresses in seeds}
         self._saved_at = self._progress.reading
-        self._deadline = now + FIRST_WORD_S if self._waits_for else math.inf
+        self._deadline = now + FIRST_REPORT_S if self._waits_for else math.inf
         self.is_open = True
 
     def on_refused(self, peer: bytes, address: str) -> None:

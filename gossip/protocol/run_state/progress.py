@@ -16,10 +16,10 @@ from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.clock import SwarmClock
 
-LOOKS = 40  # evaluations per run on held-out samples: the points of the accuracy plot
+EVALUATIONS = 40  # evaluations per run on held-out samples: the points of the accuracy plot
 
 
-class Progress:
+class RunProgress:
     """Reads the swarm's clock for the rest of the node, and reports it in our status. Never goes back."""
 
     def __init__(
@@ -115,7 +115,7 @@ class Progress:
         self._clock.on_steps(own_samples, now, step_samples)
         by_now = self.share((self._clock.samples_by(now), self._clock.run_s))
         # At once where an evaluation or the end is due, so that a run of one second, too, ends at the right time.
-        is_due = int(by_now * LOOKS) > self._evaluations or (by_now >= 1.0 and not self._end)
+        is_due = int(by_now * EVALUATIONS) > self._evaluations or (by_now >= 1.0 and not self._end)
         self.advance(now, at_once=self._clock.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float) -> None:
@@ -147,8 +147,8 @@ class Progress:
         """Writes the clock's reading, and whether we want the run to end, into our status."""
         self._membership.set_status(wants_end=self.wants_end, **self._clock.status_fields(now))
 
-    def look_is_due(self) -> bool:
-        """Returns True LOOKS times per run, evenly spaced: time for an evaluation."""
+    def evaluation_is_due(self) -> bool:
+        """Returns True EVALUATIONS times per run, evenly spaced: time for an evaluation."""
         due = self._evaluations_due()
         if due <= self._evaluations:
             return False
@@ -170,7 +170,7 @@ class Progress:
     # -- Internals --------------------------------------------------------------------------------------
 
     def _evaluations_due(self) -> int:
-        return int(self.fraction * LOOKS)
+        return int(self.fraction * EVALUATIONS)
 
     def _have_others_ended(self) -> bool:
         """Have at least two members, present or gone, ended their run, while no member trains?"""

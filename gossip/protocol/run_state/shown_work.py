@@ -36,7 +36,7 @@ class ShownWork:
         self._asked_at: dict[bytes, float] = {}
 
     def on_request(self, peer: bytes, request: WorkRequest, step_s: float, is_busy: bool, now: float) -> list[Effect]:
-        """step_s: what a step takes. is_busy: our line has no room for more than exchanges."""
+        """step_s: what a step takes. is_busy: our connection has no room for more than exchanges."""
         audit = self._audit
         if audit is None or (audit.peer, audit.number) != (peer, request.number):
             return self._begin(peer, request, step_s, now)

@@ -1,0 +1,61 @@
+"""A client collects members' versions and names over real links."""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import Any
+
+from loopback import BUSY_S, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until, running
+
+import gossip
+from gossip import spec
+from gossip.net import wire
+from gossip.net.client import SwarmClient
+from gossip.net.member_names import Claim
+from gossip.net.security import mint_permit
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
+from gossip.protocol.node import Node, NodeSettings
+
+
+def answer_as_member(transport: LoopbackNode) -> Node:
+    """Let a core answer whatever `transport` receives. It gets no ticks, so it opens no links of its own."""
+    fixed: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
+    node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **fixed), random.Random(1))
+    node.start(0.0)
+    poll = transport.poll
+
+    def poll_and_answer(timeout_s: float) -> list[WireEvent]:
+        for event in (events := poll(timeout_s)):
+            if isinstance(event, FramesReceived):
+                event = ev.MessageReceived(event.peer, wire.decode_message(event.frames[0]))
+            for effect in node.handle(event, 0.0) if isinstance(event, ev.MessageReceived | LinkUp | LinkDown) else ():
+                if isinstance(effect, ev.Send):
+                    transport.send(effect.peer, (wire.encode_message(effect.message),), "membership")
+        return events
+
+    transport.poll = poll_and_answer  # type: ignore[method-assign]
+    return node
+
+
+def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make_node: MakeNode) -> None:
+    """client - first - second - hidden: the first member has no link to the hidden one, and nobody can dial that."""
+    canonical = spec.load("mnist-mlp").canonical()
+    first, second = make_node(spec=canonical, name="Anna"), make_node(spec=canonical)
+    hidden = make_node(spec=canonical, name="Carl", listens=False)
+    cores = [answer_as_member(each) for each in (first, second, hidden)]
+    connect(hidden, second)
+    poll_until(lambda: hidden.key in cores[1].membership.members, second, hidden)
+    connect(second, first)
+    poll_until(lambda: hidden.key in cores[0].membership.members, first, second)
+    permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
+    with running(first, second, hidden), SwarmClient(permit, [(first.address, first.key)]) as client:
+        client.refresh(BUSY_S)
+        client.collect_names(BUSY_S)
+        names = [client.names.of(each.key) for each in (first, second, hidden)]
+        assert names == [Claim(gossip.__version__, name) for name in ("Anna", "", "Carl")]
+        assert not client.names.is_confirmed(hidden.key, "Carl", trusted=first.key)
+        assert client.names.is_confirmed(hidden.key, "Carl", trusted=second.key)
+        poll_until(lambda: second.all(LinkDown) or time.sleep(0.01))  # the client keeps only its first link
+        assert client.is_linked

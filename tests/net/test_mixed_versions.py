@@ -1,0 +1,116 @@
+"""Processes of version 0.3.0 and of this one train in one swarm.
+
+The members are PyTorch loops: they speak the same protocol as the built-in trainer, and the older version has to
+compile only the kernels of exchanges for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import gossip
+from gossip.net.tickets import parse_ticket
+from gossip.observe import read_events
+
+HERE = Path(__file__).parent
+CHECKOUT = HERE.parents[1]
+COMMIT_OF_0_3_0 = "b820ec1"
+WITHIN_S = 240.0  # for compiling on a busy machine
+
+
+def extract_older_version(folder: Path) -> Path:
+    try:
+        archive = subprocess.run(
+            ["git", "archive", COMMIT_OF_0_3_0, "gossip", "datasets"], cwd=CHECKOUT, capture_output=True, check=True
+        )
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git, and the commit {COMMIT_OF_0_3_0} in this checkout's history")
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+@pytest.mark.slow
+def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """An older member joins a new one, and a new one joins through the older one alone."""
+    if importlib.util.find_spec("torch") is None:
+        pytest.skip("needs PyTorch")
+    common = os.environ | {
+        "OMP_NUM_THREADS": "1",
+        "NUMBA_NUM_THREADS": "1",
+        "XDG_CONFIG_HOME": str(tmp_path / "config"),
+    }
+    new = common | {"PYTHONPATH": str(CHECKOUT)}
+    old = common | {"PYTHONPATH": str(extract_older_version(tmp_path / "0.3.0"))}
+    if cache := getattr(request.config, "cache", None):
+        old["NUMBA_CACHE_DIR"] = str(cache.mkdir("kernels-of-0.3.0"))
+    members: dict[str, subprocess.Popen[str]] = {}
+
+    def start(name: str, environment: dict[str, str], *ticket: str) -> str:
+        words = [sys.executable, HERE / "adam_member.py", name, *ticket]
+        member = members[name] = stack.enter_context(
+            subprocess.Popen(words, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
+        )
+        stack.callback(member.kill)
+        assert member.stdout is not None
+        return member.stdout.readline().strip()
+
+    def command(environment: dict[str, str], *words: str) -> str:
+        done = subprocess.run(
+            [sys.executable, "-m", "gossip", *words],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def events(member: str, *names: str) -> list[dict[str, Any]]:
+        return list(read_events(tmp_path / member / "events.jsonl", names=names))
+
+    def wait_until(is_true: Callable[[], object]) -> None:
+        deadline = time.monotonic() + WITHIN_S
+        while not is_true():
+            assert time.monotonic() < deadline and all(member.poll() is None for member in members.values())
+            time.sleep(0.2)
+
+    def averaged_second_moments_with(member: str) -> set[str]:
+        return {event["peer"] for event in events(member, "exchange_mixed") if event["momentum_mixed"]}
+
+    with contextlib.ExitStack() as stack:
+        command(new, "identity", "--name", "Anna")
+        older_ticket = parse_ticket(start("older", old, start("first", new)))
+        key = events("older", "started")[0]["key"]
+        only_older = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
+        start("last", new, replace(older_ticket, seeds=only_older).text())
+        wait_until(lambda: all(len(averaged_second_moments_with(name)) == 2 for name in members))
+
+        for environment, folder in ((old, "first"), (new, "older")):
+            nodes = json.loads(command(environment, "status", folder, "--json"))["nodes"]
+            assert len(nodes) == 3
+            if environment is old:
+                assert "version" not in nodes[0], "this is not the older version"
+                continue
+            assert [node["version"] for node in nodes if node["key"].startswith(key)] == ["<0.4.0"]
+            others = [(node["version"], node["chosen_name"]) for node in nodes if not node["key"].startswith(key)]
+            assert others == [(gossip.__version__, "Anna")] * 2
+
+        command(old, "stop", "--run", "first")
+        for name, member in members.items():
+            loss = float(member.communicate(timeout=WITHIN_S)[0])
+            assert member.returncode == 0 and loss < 0.1
+            assert not events(name, "message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")

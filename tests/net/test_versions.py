@@ -1,0 +1,219 @@
+"""Messages grow: this version reads and writes the frames of 0.3.0, and ignores what later versions add."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+from drawn_messages import all_messages
+from hypothesis import given, settings
+from loopback import LoopbackNode, MakeNode, connect
+
+import gossip
+from gossip.engine import UNKNOWN_BYTES_MIN, UNKNOWN_BYTES_PER_S, Engine
+from gossip.errors import PeerError
+from gossip.net import security, wire
+from gossip.net.ledger import Ledger
+from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.compatibility import FIELDS_OF_0_3
+from gossip.protocol.interface.wire_events import FramesReceived, LinkUp
+from gossip.protocol.node import Node, NodeSettings
+
+# Encoded by version 0.3.0, from the messages in MESSAGES. Never change them.
+RECORDED = {
+    name: bytes.fromhex(text)
+    for name, text in json.loads(Path(__file__).with_name("frames_of_0_3_0.json").read_text()).items()
+}
+KEY, ME, OTHER, SPEC_HASH = b"k" * 32, b"m" * 32, b"o" * 32, b"the-spec"
+LATER_KIND = msgpack.packb([msg.VERSION, 99, "of a later version"])
+
+
+def update(**fields: Any) -> msg.Update:
+    status = msg.Status(9, msg.Phase.TRAINING, 120, 3840, 250.5, 0.75, **fields)
+    return msg.Update(KEY, "a.example:7700", 3, msg.State.ALIVE, status)
+
+
+MESSAGES: dict[str, msg.Message] = {
+    "ping": msg.Ping(7, (update(),)),
+    "brief ping": msg.Ping(7),
+    "ping request": msg.PingRequest(7, KEY, (update(),)),
+    "ack": msg.Ack(7),
+    "speed": msg.News((update(speed=7),)),
+    "scores": msg.Members((update(scores=((2, 5, 9),)), update(has_last_scores=True))),
+    "members request": msg.MembersRequest(),
+    "fragment request": msg.FragmentRequest(3),
+    "refusal": msg.Refusal(msg.PayloadKind.OFFER, 1, "BUSY"),
+    "parting": msg.Parting(),
+    "command": msg.Command(1, "pause", "", b"s" * 64),
+    "dial back request": msg.DialBackRequest("a:1"),
+    "dial back": msg.DialBack("a:1", ""),
+    "holdings": msg.Holdings(3, b"\7"),
+    "piece request": msg.PieceRequest(1, 2, 3),
+    "shared list": msg.SharedList(((b"d" * 16, 9),)),
+    "shared request": msg.SharedRequest(b"d" * 16, 0),
+    "work request": msg.WorkRequest(1, 0),
+    "swarm key": msg.SwarmKey(1, KEY, b"s" * 64),
+    "thanks request": msg.ThanksRequest(),
+    "thanks": msg.Thanks("Anna", ((KEY, "Bert", 9, 900, 60),)),
+}
+
+
+class Member:
+    """An engine whose ports only record what they are given."""
+
+    def __init__(self, **own: Any) -> None:
+        self.time = 100.0
+        self.sent: list[tuple[bytes, Sequence[bytes]]] = []
+        self.events: list[str] = []
+        self.useless: list[str] = []
+        fixed: dict[str, Any] = {"fragments": 3, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
+        self.node = Node(NodeSettings(key=ME, address="me:1", seeds=(), **fixed, **own), random.Random(1))
+        self.engine = Engine(
+            self.node,
+            SPEC_HASH,
+            clock=self,
+            transport=self,  # type: ignore[arg-type]
+            workers=self,
+            ledger=Ledger(),
+            observe=lambda name, fields: self.events.append(name),
+            on_useless=lambda peer, code, wire_bytes: self.useless.append(code),
+        )
+        self.engine.start()
+
+    def now(self) -> float:
+        return self.time
+
+    def submit(self, effect: object) -> None:
+        pass
+
+    def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
+        self.sent.append((peer, frames))
+        return True
+
+    def link(self, peer: bytes, greeting: msg.Greeting) -> None:
+        self.engine.on_transport(LinkUp(peer, False, "", greeting))
+
+    def receive(self, peer: bytes, *frames: bytes) -> None:
+        self.engine.on_transport(FramesReceived(peer, frames))
+
+    def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
+        """The fields of each status in the answer to a MembersRequest, as they are on the wire."""
+        self.receive(peer, RECORDED["members request"])
+        return [each[4] for each in msgpack.unpackb(self.sent[-1][1][0])[2]]
+
+
+def test_every_kind_of_0_3_0_is_read_and_written_byte_for_byte() -> None:
+    assert {type(message) for message in MESSAGES.values()} == FIELDS_OF_0_3.keys() - {msg.Update, msg.Status}
+    for name, message in MESSAGES.items():
+        assert wire.decode_message(RECORDED[name]) == message, name
+        assert wire.encode_message(message) == RECORDED[name], name
+
+
+def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
+    """It refuses any of them with one byte more."""
+    assert wire.encode_header(msg.Header(msg.PayloadKind.ANSWER, 1, 2, 3, 4, 5), SPEC_HASH) == RECORDED["header"]
+    permit = security.Permit(b"i" * 8, 2**31, b"p" * 32)
+    assert security.make_hello(permit, b"d" * 32, b"l" * 32, b"{}", "a.example:7700") == RECORDED["hello"]
+    assert security.encode_welcome(b"s" * 32, b"{}") == RECORDED["welcome"]
+    assert security.parse_reply(RECORDED["welcome"], KEY) == security.Welcome(KEY, b"s" * 32, b"{}", msg.NO_GREETING)
+
+
+def test_second_moments_are_a_speed_only_on_links_to_older_loops() -> None:
+    """Both ways, and also in a status that is passed on from an older member to a newer one."""
+    me = Member(has_own_optimizer=True, has_second_moments=True)
+    me.link(KEY, msg.NO_GREETING)
+    me.link(OTHER, msg.Greeting())
+    me.receive(KEY, RECORDED["adam"])
+    status = me.node.membership.members[KEY].status
+    assert (status.speed, status.has_second_moments) == (0, True)
+    assert [fields[15:] for fields in me.statuses_listed_to(KEY)] == [[1], [1]]
+    assert [fields[15:] for fields in me.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
+
+
+def test_a_speed_of_one_stays_a_speed_with_the_built_in_trainer() -> None:
+    me = Member()
+    me.link(KEY, msg.NO_GREETING)
+    me.receive(KEY, RECORDED["adam"])
+    assert me.node.membership.members[KEY].status == update(speed=1).status
+
+
+@settings(max_examples=40)
+@given(all_messages)
+def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
+    """At the end of a message, of an update and of a status."""
+    values, later = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
+    if getattr(message, "updates", ()):
+        for each in values[-1]:
+            each[4] += [0, [], False, False][len(each[4]) - 15 :] + later
+            each += later
+    assert wire.decode_message(msgpack.packb([*values, *later])) == message
+
+
+def test_a_longer_header_hello_and_greeting_are_read() -> None:
+    assert wire.decode_header(RECORDED["header"] + b"later", SPEC_HASH).lag == 5
+    assert security.parse_hello(RECORDED["hello"] + b"later") == security.parse_hello(RECORDED["hello"])
+    greeting = wire.decode_greeting(msgpack.packb([1 << 40 | 1, "0.9.0", "Anna", ["later"]]))
+    assert greeting.name == "Anna" and greeting.supports(msg.Feature.IGNORES_UNKNOWN)
+    assert not greeting.supports(msg.Feature.LISTS_GREETINGS)
+
+
+def test_missing_fields_are_still_an_error() -> None:
+    for values in ([msg.VERSION, 0, 7], [msg.VERSION, 3, [[KEY, "", 0, 0, [1, 1]]]], [msg.VERSION, -1]):
+        with pytest.raises(PeerError, match="DECODE_FAILED"):
+            wire.decode_message(msgpack.packb(values))
+
+
+def test_kinds_of_later_versions_are_ignored_and_not_held_against_the_peer() -> None:
+    """A message, a payload and the refusal of such a payload. The log says so once."""
+    me = Member()
+    me.link(KEY, msg.Greeting())
+    me.events.clear()
+    me.sent.clear()
+    me.receive(KEY, LATER_KIND)
+    me.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
+    me.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))
+    assert (me.events, me.useless, me.sent) == (["message_ignored"], [], [])
+
+
+def test_an_unknown_kind_is_no_way_around_the_flood_guard() -> None:
+    me = Member()
+    me.link(KEY, msg.Greeting())
+    for _ in range(UNKNOWN_BYTES_PER_S // UNKNOWN_BYTES_MIN + 3):
+        me.receive(KEY, LATER_KIND)
+    me.time += 1.0
+    me.receive(KEY, LATER_KIND)
+    assert me.useless == ["UNKNOWN_KIND"] * 3
+
+
+def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> None:
+    """With the longest name that there is: a routing id has 255 bytes at most."""
+    longest = "\U0001f98a" * msg.NAME_CHARS_MAX
+    dialer, listener = make_node(name=longest), make_node(name="Bert")
+    connect(dialer, listener)
+
+    def heard_by(node: LoopbackNode) -> list[msg.Greeting]:
+        return [event.greeting for event in node.all(LinkUp)]
+
+    assert heard_by(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert")]
+    assert heard_by(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest)]
+    assert dialer.ledger.totals()["sent"]["handshake"] == listener.ledger.totals()["received"]["handshake"]
+
+
+@pytest.mark.parametrize("fields", [[3, "0.4.0", "\x1b[2J"], [3, "\x1b[2J", ""], [-1, "", ""], [3], "text"])
+def test_a_greeting_cannot_write_to_the_terminal(fields: object) -> None:
+    """A dialer with a greeting that cannot be read counts as one without."""
+    encoded = msgpack.packb(fields)
+    assert security.greeting_in(b"gsip" + bytes(8) + encoded) is msg.NO_GREETING
+    with pytest.raises(PeerError, match="BAD_WELCOME"):
+        security.parse_reply(b"gsip\x01\x02" + bytes([len(encoded)]) + encoded + bytes(32), KEY)
+
+
+def test_the_longest_list_of_greetings_fits_a_control_frame() -> None:
+    entry = KEY, "1" * msg.VERSION_CHARS_MAX, "\U0001f98a" * msg.NAME_CHARS_MAX
+    longest = msg.Greetings((entry,) * msg.GREETINGS_MAX)
+    assert wire.decode_message(wire.encode_message(longest)) == longest

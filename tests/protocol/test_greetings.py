@@ -1,0 +1,49 @@
+"""Which greetings a node keeps, and lists to a client."""
+
+from __future__ import annotations
+
+import random
+
+from gossip.protocol.interface.messages import (
+    GREETINGS_MAX,
+    NO_GREETING,
+    Feature,
+    Greeting,
+    State,
+    Status,
+    Thanks,
+    Update,
+)
+from gossip.protocol.members.greetings import PeerGreetings
+from gossip.protocol.members.membership import Membership
+
+NEW, OLD, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
+
+
+def knowing(*members: bytes) -> PeerGreetings:
+    membership = Membership(b"m" * 32, "", random.Random(1))
+    for key in members:
+        membership.on_updates(key, [Update(key, "", 0, State.ALIVE, Status())], 0.0)
+    return PeerGreetings(membership)
+
+
+def test_members_are_listed_after_their_links_have_closed_and_clients_never() -> None:
+    """An older member has sent no greeting, but may have told its name with its thanks."""
+    greetings = knowing(NEW, OLD)
+    greetings.on_link_up(NEW, Greeting(version="0.4.0", name="Anna"))
+    greetings.on_link_up(OLD, NO_GREETING)
+    greetings.on_link_up(CLIENT, Greeting(version="0.4.0"))
+    assert [greetings.supports(peer, Feature.IGNORES_UNKNOWN) for peer in (NEW, OLD)] == [True, False]
+    greetings.on_link_down(NEW)
+    assert not greetings.supports(NEW, Feature.IGNORES_UNKNOWN), "it may come back as another version"
+    assert greetings.listed({OLD: Thanks("Bert", ())}).members == ((NEW, "0.4.0", "Anna"), (OLD, "", "Bert"))
+
+
+def test_members_that_come_and_go_do_not_push_out_a_linked_one() -> None:
+    others = [number.to_bytes(32, "big") for number in range(GREETINGS_MAX + 9)]
+    greetings = knowing(NEW, *others)
+    greetings.on_link_up(NEW, Greeting())
+    for key in others:
+        greetings.on_link_up(key, Greeting())
+        greetings.on_link_down(key)
+    assert [key for key, _, _ in greetings.listed({}).members] == [*others[10:], NEW]
