@@ -24,7 +24,13 @@ for script in sys.argv[1:]:
     sys.stdout.flush()
     if os.fork() == 0:
         sys.argv, sys.path[0] = [script, "--help"], os.path.dirname(script)
-        runpy.run_path(script, None, "__main__")
+        try:
+            runpy.run_path(script, None, "__main__")
+        except SystemExit as end:
+            if not end.code:
+                sys.stdout.flush()
+                os._exit(0)  # an orderly exit would take a second to unload PyTorch
+            raise
         sys.exit(f"{script} does not end where it has helped")
     if os.wait()[1]:
         sys.exit(1)
