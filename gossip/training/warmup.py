@@ -136,10 +136,11 @@ class _Toy:
         optimizer.clip(model.segments, gradient, 1.0)
 
     def augment(self) -> None:
-        images = self._images.view()
-        images.flags.writeable = False
-        border = np.zeros(1, np.uint16)
-        augment(images, np.zeros(1, np.int64), True, 0, border, np.uint64(1), np.uint64(0), self._images.copy())
+        read_only = self._images.view()
+        read_only.flags.writeable = False
+        border = np.zeros(1, np.uint8)
+        for images in (read_only, self._images):  # data sets come as both, and Numba compiles each by itself
+            augment(images, np.zeros(1, np.int64), True, 0, border, np.uint64(1), np.uint64(0), self._images.copy())
 
     def synchronise(self) -> None:
         flags = np.zeros(team.PARKED + team.TEAM_MAX, np.int64)

@@ -41,7 +41,7 @@ for name, shape, threads in (("mlp", (28, 28, 1), 1), ("resnet20", (32, 32, 3), 
     model.evaluate(x, images, labels)
 for name in ("sgd", "adamw"):
     table = {"data": {"recipe": "glyphs"}, "model": {"layers": ["dense 16", "relu", "dense classes"]}}
-    table["train"] = {"samples": 2000, "optimizer": name, "learning_rate": 0.01}
+    table["train"] = {"samples": 2000, "optimizer": name, "learning_rate": 0.01, "augment": ["crop 1"]}
     with tempfile.TemporaryDirectory() as folder:
         gossip.simulate(from_table(table), nodes=3, step_s=0.05, together=True, folder=folder)
 print(sorted({name for name, _ in ready() - before}))
