@@ -148,7 +148,7 @@ class AskingEngine(Engine):
 def be_a_node(parameters: int, folder: Path, words: list[str]) -> None:
     """`gossip node` with this model in place of the experiment's."""
     from gossip.__main__ import main as gossip
-    from gossip.live import node
+    from gossip.live import main_loop, node
     from gossip.protocol.exchanging.config import DEFAULTS
 
     # The deadline follows the round trips of earlier, small exchanges. Exchanges of 0.9 MB would miss it before they
@@ -156,7 +156,7 @@ def be_a_node(parameters: int, folder: Path, words: list[str]) -> None:
     object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node takes no other thresholds
     AskingEngine.folder = folder
     node.model_of = lambda experiment, threads=1: Large(parameters)  # type: ignore[assignment,misc]
-    node.Engine = AskingEngine  # type: ignore[misc]
+    main_loop.Engine = AskingEngine  # type: ignore[misc]
     sys.argv = ["gossip", "node", *words, "--run-dir", str(folder)]
     gossip()
 

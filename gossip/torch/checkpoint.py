@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import pickle
 import re
+import secrets
 import struct
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -38,7 +38,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
     file = Path(path)
     states = {name: _plain(part.state_dict()) for name, part in _parts(swarm.model, swarm.optimizer, others).items()}
     member = swarm.saved()
-    temporary = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = file.with_name(f".{file.name}.{secrets.randbits(48)}")  # process ids collide in containers
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         torch.save(states, temporary)
