@@ -323,7 +323,7 @@ class Swarm:
         return self._tell("set samples", str(samples))
 
     def ban(self, member: str) -> Told:
-        """Throw a member out, by its name or key. Earlier tickets end; the result's `ticket` lets others join."""
+        """Ban a member by its key, name or chosen name. Earlier tickets end; the result's `ticket` lets others join."""
         return self._tell("ban", key_to_ban(self._connected, self._found, member, names_in(self._found.run)))
 
     def roll_back(self, to: str) -> Told:

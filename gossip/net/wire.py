@@ -77,7 +77,7 @@ _HEADER = struct.Struct("<BB8sIIQII")
 
 def encode_message(message: Message) -> bytes:
     """`message` as one control frame. Its limits were checked when it was made."""
-    values = [VERSION, _NUMBER_OF[type(message)], *_values(message)]
+    values: list[Any] = [VERSION, _NUMBER_OF[type(message)], *_values(message)]
     updates = getattr(message, "updates", None)
     if not updates:
         return msgpack.packb(values)
