@@ -9,10 +9,10 @@ exactly, and how many bytes that would take. The accuracy is that of the mean of
     exact, momentum    the same, and momentum too
     coordinates        single parameters, those that moved most, a fifth as many; their places cost 4.7 bits each
     N bits, M repaired   lattice codes of N bits; M wrong readings in a block are corrected (a BCH code: M bytes)
-    momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= .04 d / rate
+    momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= 0.04 d / rate
 
-    python analysis/ideas.py [--ideas "as shipped" exact] [--splits iid "dirichlet(0.3)"] [--rates .05] [--seeds 1 2 3]
-        [--share .5]
+    python analysis/ideas.py [--ideas "as shipped" exact] [--splits iid "dirichlet(0.3)"] [--rates 0.05] [--seeds 1 2 3]
+        [--share 0.5]
 """
 
 from __future__ import annotations

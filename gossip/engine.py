@@ -129,7 +129,7 @@ class Engine:
             ),
             **dict.fromkeys(
                 (
-                    chunks.DealChunks, chunks.ReadPiece, chunks.StorePiece, chunks.DownloadChunk, chunks.DeleteChunk,
+                    chunks.AssignChunks, chunks.ReadPiece, chunks.StorePiece, chunks.DownloadChunk, chunks.DeleteChunk,
                 ),
                 (data or workers).submit,
             ),

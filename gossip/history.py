@@ -139,7 +139,7 @@ class NodeHistory:
 
     def _on_status(self, status: Event) -> None:
         has_trained = status.get("samples_per_s") and status.get("step", 0) > self.status.get("step", 0)
-        if status.get("loss") == 0 and not has_trained:  # version 0.1.0 wrote 0 where nothing was trained
+        if status.get("loss") == 0 and not has_trained:  # versions before 0.3.0 wrote 0 where nothing was trained
             del status["loss"]
         self.phase = status.get("phase", self.phase)
         self.status = status

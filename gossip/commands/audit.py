@@ -55,7 +55,7 @@ def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
     names = names_in(found.run)
     data_dir = data_dir or (found.run.notes().get("data_dir", "") if found.run is not None else "")
     results = []
-    client = Auditor(found.permit, found.doors)
+    client = Auditor(found.permit, found.endpoints)
     with client:
         client.refresh()
         members = _chosen(client, member, names)

@@ -56,7 +56,7 @@ def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
     if found.permit is None:
         return None, "no swarm.json in that folder, so no member could be contacted"
     try:
-        return SwarmClient(found.permit, found.doors, found.swarm_id), ""
+        return SwarmClient(found.permit, found.endpoints, found.swarm_id), ""
     except NetworkError as error:
         if found.run is None:
             raise

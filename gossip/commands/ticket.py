@@ -38,19 +38,19 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     from gossip.runs import RunFolder
 
     folder = RunFolder.open(Path(run)) if run else newest_run()
-    doors = swarm_of_run(folder).doors[:SEEDS_MAX]
-    if not doors:
+    endpoints = swarm_of_run(folder).endpoints[:SEEDS_MAX]
+    if not endpoints:
         raise SpecError(
             f"{folder.path}: knows no member that accepts connections, so a ticket would have no "
             "address; start a node that listens (--listen)"
         )
-    minted = ticket_of(folder, doors, valid_s, time.time())
+    minted = ticket_of(folder, endpoints, valid_s, time.time())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(minted.expiry))
     click.echo(f"gossip node --join {minted.text()}")
-    click.echo(f"valid until {until}; connects to {', '.join(address for address, _ in doors)}", err=True)
+    click.echo(f"valid until {until}; connects to {', '.join(address for address, _ in endpoints)}", err=True)
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") == "finished":
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
     if as_json:
-        found = {"ticket": minted.text(), "expires": minted.expiry, "doors": [address for address, _ in doors]}
+        found = {"ticket": minted.text(), "expires": minted.expiry, "doors": [address for address, _ in endpoints]}
         click.echo(strict_json(found))

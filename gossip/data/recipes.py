@@ -111,7 +111,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     seed: Annotated[int, Meta(ge=0, lt=2**32)] = 0  # for drawing images, or for shuffling
     files: Annotated[tuple[RecipeFile, ...], Meta(max_length=FILES_MAX)] = ()
     # Of members' own tables: each number's name with what becomes 0 and 255, and the column of the classes. Left out
-    # of every other recipe, because nodes compare them, and those of version 0.1.0 do not know these keys.
+    # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
 

@@ -102,8 +102,8 @@ def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket
     for address, key in given.seeds if given else ():
         addresses.setdefault(key, address)
     for file in files.values():
-        for door in file.doors():
-            addresses.setdefault(door.key_bytes, door.address)
+        for endpoint in file.endpoints():
+            addresses.setdefault(endpoint.key_bytes, endpoint.address)
     addresses.pop(swarm.keys(own).public, None)
     seeds = [(address, key) for key, address in addresses.items() if address][:SEEDS_MAX]
     if not seeds:

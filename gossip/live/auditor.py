@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
 from gossip.live.fetcher import Fetcher, Timeouts
-from gossip.net.client import ANSWER_TIMEOUT_S, Door, Seen, SwarmClient
+from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, Seen, SwarmClient
 from gossip.net.security import Permit
 from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Status, WorkRequest
 from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
@@ -54,9 +54,9 @@ class Shown:
 class Auditor(SwarmClient):
     """A client to which members show their work. Use it as a context manager, as any client."""
 
-    def __init__(self, permit: Permit, doors: Iterable[Door]) -> None:
+    def __init__(self, permit: Permit, endpoints: Iterable[Endpoint]) -> None:
         self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
-        super().__init__(permit, doors)
+        super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
     def work_of(self, seen: Seen, dim: int) -> Shown:

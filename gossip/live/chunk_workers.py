@@ -31,7 +31,7 @@ class ChunkWorkers:
     def submit(self, effect: ev.Effect) -> None:
         """Take an effect; its answer comes back through `deliver`."""
         match effect:
-            case chunks.DealChunks(assigned):
+            case chunks.AssignChunks(assigned):
                 self._sampler.assign(assigned)
             case chunks.DownloadChunk(chunk):
                 threading.Thread(target=self._download, args=(chunk,), name="download", daemon=True).start()

@@ -14,7 +14,7 @@ from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.net.security import Permit, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
 from gossip.runs import RunFolder
-from gossip.runs.swarmfile import DOORS_MAX, Door, SwarmFile, read_swarm_file
+from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, SwarmFile, read_swarm_file
 from gossip.spec.addresses import is_address, typed_addresses
 
 RUNS = Path("runs")
@@ -29,7 +29,7 @@ class FoundSwarm:
     """How to connect to a swarm, and the run's folder if this machine has it."""
 
     permit: Permit | None  # None where the folder holds no swarm.json
-    doors: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key), best first
+    endpoints: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key), best first
     run: RunFolder | None
     swarm_id: bytes = b""  # of the swarm that the permit admits to; b"" where it follows from the swarm's key
 
@@ -58,24 +58,24 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
         return FoundSwarm(None, (), run)
     # This machine's own nodes first: they are the likeliest to be reached.
     own = [(file.address, bytes.fromhex(file.key)) for file in files]
-    others = [(door.address, door.key_bytes) for file in files for door in file.doors()]
-    doors: dict[bytes, str] = {}
+    others = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
+    endpoints: dict[bytes, str] = {}
     for address, key in (*own, *others):
         if address:
-            doors.setdefault(key, address)
+            endpoints.setdefault(key, address)
     latest = latest_of(files)
     return FoundSwarm(
         mint_permit(latest.swarm_key_bytes, valid_for_s=PERMIT_S, now=time.time()),
-        tuple((address, key) for key, address in doors.items()),
+        tuple((address, key) for key, address in endpoints.items()),
         run,
         bytes.fromhex(latest.swarm_id),
     )
 
 
-def ticket_of(run: RunFolder, doors: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
-    """A new ticket, made with the swarm's latest key that the run's folder knows. doors: the members to name."""
+def ticket_of(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
+    """A new ticket, made with the swarm's latest key that the run's folder knows. endpoints: the members to name."""
     latest = latest_of(swarm_files(run.path))
-    return mint(latest.swarm_key_bytes, doors[:SEEDS_MAX], valid_s, now=now, swarm=bytes.fromhex(latest.swarm_id))
+    return mint(latest.swarm_key_bytes, endpoints[:SEEDS_MAX], valid_s, now=now, swarm=bytes.fromhex(latest.swarm_id))
 
 
 def latest_of(files: Iterable[SwarmFile]) -> SwarmFile:
@@ -88,15 +88,15 @@ def with_known_members(ticket: Ticket, *places: Path) -> Ticket:
 
     places: folders that hold runs.
     """
-    doors = {key: address for address, key in ticket.seeds}
+    endpoints = {key: address for address, key in ticket.seeds}
     for folder in dict.fromkeys(file.parent for place in places for file in sorted(place.glob("*/swarm.json"))):
         with contextlib.suppress(GossipError, OSError):  # damaged, or another user's
             found = read_swarm_file(folder)
             if found is not None and found.swarm_id == ticket.swarm_id.hex():
-                own = (Door(found.address, found.key),) if found.address else ()
-                for door in (*own, *found.doors()):
-                    doors.setdefault(door.key_bytes, door.address)
-    return replace(ticket, seeds=tuple((address, key) for key, address in doors.items())[:DOORS_MAX])
+                own = (Endpoint(found.address, found.key),) if found.address else ()
+                for endpoint in (*own, *found.endpoints()):
+                    endpoints.setdefault(endpoint.key_bytes, endpoint.address)
+    return replace(ticket, seeds=tuple((address, key) for key, address in endpoints.items())[:ENDPOINTS_MAX])
 
 
 def newest_run() -> RunFolder:
@@ -135,8 +135,8 @@ def _at(address: str) -> FoundSwarm:
             own = [file.address for file in swarm_files(folder)] if host in _HERE else []
         except GossipError:
             continue  # a damaged run must not end the search
-        there = [door for door in found.doors if address in door[0].lower().split(",")]
-        there += [door for door in found.doors if door[0] in own and door[0].endswith(f":{port}")]
+        there = [endpoint for endpoint in found.endpoints if address in endpoint[0].lower().split(",")]
+        there += [endpoint for endpoint in found.endpoints if endpoint[0] in own and endpoint[0].endswith(f":{port}")]
         if there:
-            return replace(found, doors=tuple(dict.fromkeys([*there, *found.doors])))
+            return replace(found, endpoints=tuple(dict.fromkeys([*there, *found.endpoints])))
     raise NetworkError(f"{address}: no run under {RUNS}/ knows a member there; give the run's folder, or a ticket")

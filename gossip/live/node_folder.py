@@ -26,7 +26,7 @@ from gossip.net.shared_secret import SharedSecret
 from gossip.net.tickets import SEEDS_MAX, Ticket, swarm_id
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
-from gossip.runs.swarmfile import DOORS_MAX, Door, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
+from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import Experiment
 from gossip.spec.members_data import Own
 
@@ -76,10 +76,11 @@ class Past:
         Our address is left open, since the old port may be somebody else's by now. Where the ticket names a member that
         we know, the ticket's address is the newer one.
         """
-        fresh = tuple(Door(address, key.hex()) for address, key in ticket.seeds) if ticket is not None else ()
+        fresh = tuple(Endpoint(address, key.hex()) for address, key in ticket.seeds) if ticket is not None else ()
         named = {seed.key for seed in fresh}
         old, members = (
-            tuple(door for door in doors if door.key not in named) for doors in (self.swarm.seeds, self.swarm.members)
+            tuple(endpoint for endpoint in endpoints if endpoint.key not in named)
+            for endpoints in (self.swarm.seeds, self.swarm.members)
         )
         return msgspec.structs.replace(
             self.swarm,
@@ -239,25 +240,26 @@ class Addresses:
     def _content_of(self, node: Node) -> SwarmFile:
         """What swarm.json should hold now.
 
-        It names at most DOORS_MAX members: linked ones before others alive, and these before those known earlier.
+        It names at most ENDPOINTS_MAX members: linked ones before others alive, and these before those known earlier.
         """
         banned = {key.hex() for key in node.membership.banned}
         alive = sorted(
             (member for member in node.membership.alive() if member.address),
             key=lambda member: (member.key not in node.links.up, member.key),
         )
-        doors = [Door(member.address, member.key.hex()) for member in alive]
-        keys = {door.key for door in doors}
-        doors += [door for door in self._content.members if door.key not in keys | banned]
-        doors = sorted(doors[:DOORS_MAX], key=lambda door: door.key)
+        endpoints = [Endpoint(member.address, member.key.hex()) for member in alive]
+        keys = {endpoint.key for endpoint in endpoints}
+        endpoints += [endpoint for endpoint in self._content.members if endpoint.key not in keys | banned]
+        endpoints = sorted(endpoints[:ENDPOINTS_MAX], key=lambda endpoint: endpoint.key)
         return msgspec.structs.replace(
             self._content,
             swarm_key=node.keys.key.hex(),
             history=KeyHistory.of(node.keys.kept()),
             address=node.links.reachability.addresses,
             # Without any, this node would pass for the one that began the swarm.
-            seeds=tuple(door for door in self._content.seeds if door.key not in banned) or self._content.seeds,
-            members=tuple(doors),
+            seeds=tuple(endpoint for endpoint in self._content.seeds if endpoint.key not in banned)
+            or self._content.seeds,
+            members=tuple(endpoints),
             incarnation=max(node.membership.incarnation, self._content.incarnation),
         )
 
@@ -384,7 +386,7 @@ def _experiment_of(run: RunFolder, from_file: Experiment | None) -> Experiment:
 
 
 def first_swarm_file(
-    experiment: Experiment, swarm_key: bytes, keys: KeyPair, seeds: tuple[Door, ...], swarm: bytes = b""
+    experiment: Experiment, swarm_key: bytes, keys: KeyPair, seeds: tuple[Endpoint, ...], swarm: bytes = b""
 ) -> SwarmFile:
     """swarm.json of a node that has just joined or founded its swarm. swarm: its id, if its key is not the first."""
     return SwarmFile(

@@ -31,7 +31,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
-from gossip.runs.swarmfile import Door
+from gossip.runs.swarmfile import Endpoint
 from gossip.spec import Experiment
 from gossip.spec.addresses import NONE
 from gossip.spec.sections import NodeSpec
@@ -217,13 +217,13 @@ def enter_again(
     with a key that it does not know. has_state: it has the model from elsewhere. Raises NetworkError.
     """
     swarm, experiment = past.swarm_now(ticket), past.experiment
-    doors = tuple((door.address, door.key_bytes) for door in swarm.doors())
+    endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
     was_here = has_state or bool(past.run.checkpoints.paths()) or not swarm.seeds
     keys = swarm.kept_keys()
     known = [keys.key, *(earlier.key for earlier in keys.earlier)]
     has_new_key = ticket is not None and not any(ticket.permit.is_made_with(key) for key in known)
     if not was_here or has_new_key:
-        invitation = ticket or mint(keys.key, doors[:SEEDS_MAX], now=time.time())
+        invitation = ticket or mint(keys.key, endpoints[:SEEDS_MAX], now=time.time())
         try:
             key = join_swarm(transport, invitation, within_s, experiment.canonical()).swarm_key
         except NetworkError:
@@ -237,7 +237,7 @@ def enter_again(
         experiment=experiment,
         swarm_key=keys.key,
         swarm_id=bytes.fromhex(swarm.swarm_id),
-        seeds=doors,
+        seeds=endpoints,
         incarnation=swarm.incarnation,
         keys=keys,
         was_here=was_here,
@@ -250,7 +250,7 @@ def move_in(run: RunFolder, entry: Entry, keys: KeyPair, options: NodeOptions) -
         entry.owner_key.save(run.owner_key)
     if options.key_file is None:
         keep_keys(run, keys)
-    seeds = tuple(Door(address, key.hex()) for address, key in entry.seeds)
+    seeds = tuple(Endpoint(address, key.hex()) for address, key in entry.seeds)
     return Addresses(run, first_swarm_file(entry.experiment, entry.swarm_key, keys, seeds, entry.swarm_id))
 
 

@@ -42,7 +42,7 @@ def client_of(found: FoundSwarm) -> SwarmClient:
     """A client of a swarm with a permit. Raises NetworkError where nobody answers, or the run is over."""
     assert found.permit is not None
     try:
-        return SwarmClient(found.permit, found.doors, found.swarm_id)
+        return SwarmClient(found.permit, found.endpoints, found.swarm_id)
     except NetworkError as error:
         if found.run is not None and is_over(found.run):
             raise NetworkError(f"{found.run.path}: this run is over, so there is no node to contact") from error
@@ -112,8 +112,10 @@ def give_command(
 def _ticket_of(client: SwarmClient, key: SwarmKey) -> str:
     """A ticket made with the swarm's new key, which names members that have confirmed the ban first; "" for none."""
     living = sorted(client.living(), key=lambda seen: seen.update.status.command < key.sequence)
-    doors = [(seen.update.address, seen.update.key) for seen in living if seen.update.address]
-    return mint(key.key, doors[:SEEDS_MAX], now=time.time(), swarm=client.swarm.swarm_id).text() if doors else ""
+    endpoints = [(seen.update.address, seen.update.key) for seen in living if seen.update.address]
+    return (
+        mint(key.key, endpoints[:SEEDS_MAX], now=time.time(), swarm=client.swarm.swarm_id).text() if endpoints else ""
+    )
 
 
 def _keep_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:

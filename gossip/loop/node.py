@@ -112,15 +112,15 @@ class BackgroundNode:
 
     def mean_with(self, own: Vector, within_s: float) -> Vector:
         """The mean of our own model and those of members that train now."""
-        doors = self._ask(lambda engine: self._others(engine.node)) or []
-        if self._swarm is None or not doors:
+        endpoints = self._ask(lambda engine: self._others(engine.node)) or []
+        if self._swarm is None or not endpoints:
             return own
         experiment, keys = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
         # The node's own transport belongs to its thread, and its key is linked with these members already.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return mean_with(own, transport, experiment.hash, doors, within_s)
+            return mean_with(own, transport, experiment.hash, endpoints, within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -216,8 +216,8 @@ class BackgroundNode:
 
     def _renew_ticket(self, node: Node) -> None:
         """Let the ticket name members that train now, those first that we are linked with."""
-        doors = [*self._own_door, *self._others(node)]
-        if self._ticket is not None and doors and (seeds := tuple(doors[:SEEDS_MAX])) != self._ticket.seeds:
+        endpoints = [*self._own_endpoint, *self._others(node)]
+        if self._ticket is not None and endpoints and (seeds := tuple(endpoints[:SEEDS_MAX])) != self._ticket.seeds:
             self._ticket = replace(self._ticket, seeds=seeds)
             self.ticket = self._ticket.text()
 
@@ -247,8 +247,8 @@ class BackgroundNode:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
         live.folder.note(node={"listen": transport.endpoint})
-        self._own_door = [(transport.address, transport.key)] if transport.address else []
-        self._ticket = live.entry.ticket([*self._own_door, *live.entry.seeds], TICKET_VALID_S)
+        self._own_endpoint = [(transport.address, transport.key)] if transport.address else []
+        self._ticket = live.entry.ticket([*self._own_endpoint, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
         live.open_log("node", Silent(), shard=0)
         return live
@@ -288,7 +288,7 @@ class BackgroundNode:
             return None
         beside = [] if self._options.run_dir is None else [self._options.run_dir.parent]
         ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *beside)
-        others = tuple(door for door in ticket.seeds if door[1] != self._keys.public)
+        others = tuple(endpoint for endpoint in ticket.seeds if endpoint[1] != self._keys.public)
         return replace(ticket, seeds=others) if others else None
 
     def _compare(self, experiment: Experiment) -> None:

@@ -25,15 +25,17 @@ from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp,
 ASKED_MAX = 8  # members: with more, the mean hardly changes, and each sends a byte per parameter
 BUSY_S = 0.3  # until a member that serves others is asked again
 
-Door = tuple[str, bytes]  # HOST:PORT or several with commas, public key
+Endpoint = tuple[str, bytes]  # HOST:PORT or several with commas, public key
 
 
-def mean_with(own: Vector, transport: ZmqTransport, spec_hash: bytes, doors: Sequence[Door], within_s: float) -> Vector:
-    """The mean of our model, float32[n * BLOCK], and those of the members at these doors, as far as they come in time.
+def mean_with(
+    own: Vector, transport: ZmqTransport, spec_hash: bytes, endpoints: Sequence[Endpoint], within_s: float
+) -> Vector:
+    """The mean of our model, float32[n * BLOCK], and those that arrive in time from the members at these endpoints.
 
     transport: has a permit for the swarm, and no other user.
     """
-    asked = doors[:ASKED_MAX]
+    asked = endpoints[:ASKED_MAX]
     mean = _Mean(own, [key for _, key in asked])
     fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, mean.on_event)
     for address, key in asked:

@@ -50,7 +50,7 @@ VISITS_AT_ONCE, VISITS_MAX = 8, 64  # members dialed for these; each lists about
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # per reason, in an error message
 
-Door = tuple[str, bytes]  # a member to dial: HOST:PORT or several with commas, public key
+Endpoint = tuple[str, bytes]  # a member to dial: HOST:PORT or several with commas, public key
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Seen:
 class SwarmClient:
     """One connection to a swarm. Use it as a context manager: leaving it closes the links."""
 
-    def __init__(self, permit: Permit, doors: Iterable[Door], swarm: bytes = b"") -> None:
+    def __init__(self, permit: Permit, endpoints: Iterable[Endpoint], swarm: bytes = b"") -> None:
         """doors: the members to dial, best first. swarm: the swarm's id; b"" where it follows from its key.
 
         Raises NetworkError, one sentence, where none lets us in.
@@ -96,7 +96,7 @@ class SwarmClient:
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
         try:
-            self._connect(list(doors)[:LINKS_DIALED_MAX])
+            self._connect(list(endpoints)[:LINKS_DIALED_MAX])
         except BaseException:
             self._transport.close()
             raise
@@ -199,10 +199,10 @@ class SwarmClient:
 
     # -- Connecting ----------------------------------------------------------------------------------
 
-    def _connect(self, doors: Sequence[Door]) -> None:
+    def _connect(self, endpoints: Sequence[Endpoint]) -> None:
         """Dial all members at once, each at its addresses in turn, until the first lets us in. Raises NetworkError."""
         refused: dict[bytes, LinkRefused] = {}
-        untried = {key: address.split(",") for address, key in doors}
+        untried = {key: address.split(",") for address, key in endpoints}
         for key, addresses in untried.items():
             if key not in self._dialed_at:
                 self._dialed_at[key] = time.monotonic()
@@ -220,7 +220,7 @@ class SwarmClient:
                     self._on_welcome(event.peer)
                 self._on_event(event)
         if not self._linked:
-            raise NetworkError(_failure(doors, refused))
+            raise NetworkError(_failure(endpoints, refused))
 
     def _visit(self, key: bytes) -> None:
         """Dial a member for its greeting and its list, unless that was done before or it has no address."""
@@ -354,12 +354,12 @@ def _version(update: Update) -> tuple[int, int]:
     return update.incarnation, update.status.sequence
 
 
-def _failure(doors: Sequence[Door], refused: dict[bytes, LinkRefused]) -> str:
+def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -> str:
     """One sentence: the addresses dialed and why each failed, each reason once."""
-    if not doors:
+    if not endpoints:
         return "no member's address is known there yet: try again once the node trains, or give a ticket"
     addresses: dict[str, list[str]] = {}
-    for address, key in doors:
+    for address, key in endpoints:
         refusal = refused.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
         addresses.setdefault(reason, []).append(address)

@@ -88,7 +88,7 @@ def _expiry(ticket: Ticket) -> Finding:
 
 def _check_members(transport: ZmqTransport, ticket: Ticket, can_listen: bool, checkup: Checkup) -> None:
     say = checkup.findings.append
-    open_addresses = {key: door for addresses, key in ticket.seeds if (door := _open_address(addresses, say))}
+    open_addresses = {key: endpoint for addresses, key in ticket.seeds if (endpoint := _open_address(addresses, say))}
     transport.use_permit(ticket.permit)
     for key, address in open_addresses.items():
         transport.dial(key, address)

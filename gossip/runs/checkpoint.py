@@ -168,7 +168,7 @@ def sparse(ages: Sequence[float], count: int) -> list[int]:
 
 
 def saved_at(path: Path, notes: Mapping[str, Any]) -> float:
-    """When a checkpoint was made: Unix time. Those of version 0.1.0 do not say it in their notes. Raises OSError."""
+    """When a checkpoint was made: Unix time. Before version 0.3.0 its notes did not say so. Raises OSError."""
     return float(notes.get("saved_at", 0.0)) or path.stat().st_mtime
 
 

@@ -16,7 +16,7 @@ from gossip.history import GONE, REAL_S, RunHistory, accuracy_of
 JUST_NOTED_S = 3.0  # between a node's last event and its result in the notes, at most
 LEFT_OUT = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
 NODE_BYTES, TAIL_BYTES = 6 << 10, 24 << 10  # read of a log's end for each node, and at most
-LOSS_BYTES = 4 << 20  # read back where the tail has no loss: version 0.1.0 wrote none while a run was paused
+LOSS_BYTES = 4 << 20  # read back where the tail has no loss: before 0.3.0 none was written while a run was paused
 OUTPUT_BYTES = 64 << 10  # of what a job has printed: gossip names the run's folder before it trains
 CANCELLED, CUT_OFF = "cancelled", "the machine or its supervisor was stopped while it ran"  # as the queue says why
 

@@ -19,10 +19,10 @@ from gossip.util.text import decode
 
 NAME = "swarm.json"
 FORMAT = 1
-DOORS_MAX = 16  # members remembered; all are dialed at once, and one that still answers is enough
+ENDPOINTS_MAX = 16  # members remembered; all are dialed at once, and one that still answers is enough
 
 
-class Door(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Endpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A member to dial: its address (HOST:PORT, or several with commas, as in its Update) and public key in hex."""
 
     address: str
@@ -31,6 +31,9 @@ class Door(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def key_bytes(self) -> bytes:
         return bytes.fromhex(self.key)
+
+
+Door = Endpoint  # its name up to version 0.3.0
 
 
 class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,9 +66,9 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
     key: str  # this node's own public key
     address: str = ""  # where others dial this node; "" before it has listened, or if it only dials out
     incarnation: int = 0  # the last one used; the next start takes a higher one
-    seeds: tuple[Door, ...] = ()  # the members that the ticket named
-    history: KeyHistory = KeyHistory()  # version 0.1.0 neither writes nor reads it
-    members: tuple[Door, ...] = ()  # those last known to be alive and dialable, DOORS_MAX at most
+    seeds: tuple[Endpoint, ...] = ()  # the members that the ticket named
+    history: KeyHistory = KeyHistory()  # since version 0.3.0
+    members: tuple[Endpoint, ...] = ()  # those last known to be alive and dialable, ENDPOINTS_MAX at most
 
     @property
     def swarm_key_bytes(self) -> bytes:
@@ -95,10 +98,10 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         )
         return msgspec.structs.replace(self, swarm_key=key.key.hex(), history=history)
 
-    def doors(self) -> tuple[Door, ...]:
+    def endpoints(self) -> tuple[Endpoint, ...]:
         """Whom to dial: members first, then the ticket's seeds; each key once, without this node's own."""
-        first = {door.key: door for door in (*self.seeds, *reversed(self.members))}
-        return tuple(door for door in reversed(first.values()) if door.key != self.key)
+        first = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
+        return tuple(endpoint for endpoint in reversed(first.values()) if endpoint.key != self.key)
 
 
 def read_swarm_file(folder: Path) -> SwarmFile | None:
@@ -113,11 +116,11 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
     try:
         found = msgspec.json.decode(decode(data), type=SwarmFile)
         lengths = [len(bytes.fromhex(text)) for text in (found.swarm_id, found.swarm_key, found.spec_hash, found.key)]
-        doors = [len(door.key_bytes) for door in (*found.seeds, *found.members)]
+        endpoints = [len(endpoint.key_bytes) for endpoint in (*found.seeds, *found.members)]
         found.kept_keys()
     except (ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); remove it, and the node joins with a ticket again") from error
-    if found.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in doors):
+    if found.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in endpoints):
         raise SpecError(f"{path}: not of this version of gossip; remove it, and the node joins with a ticket again")
     return found
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from gossip.cli import cli
 from gossip.net.tickets import parse_ticket
 from gossip.runs import RunFolder
-from gossip.runs.swarmfile import Door, SwarmFile, write_swarm_file
+from gossip.runs.swarmfile import Endpoint, SwarmFile, write_swarm_file
 from gossip.spec import load
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
@@ -28,7 +28,7 @@ def test_a_run_folder_lets_others_in(tmp_path: Path) -> None:
             spec_hash="00" * 8,
             key="01" * 32,
             address="192.0.2.1:7700",
-            members=(Door("192.0.2.2:7700", "02" * 32),),
+            members=(Endpoint("192.0.2.2:7700", "02" * 32),),
         ),
     )
     result = CliRunner().invoke(cli, ["ticket", str(run.path), "--valid", "3 days", "--json"])

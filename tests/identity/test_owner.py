@@ -141,8 +141,8 @@ def test_a_run_that_is_over_says_so(tmp_path: Path) -> None:
     run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
     with socket.socket() as closed:  # nobody listens there afterwards
         closed.bind(("127.0.0.1", 0))
-        door = f"127.0.0.1:{closed.getsockname()[1]}", bytes(32)
-    found = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (door,), run)
+        endpoint = f"127.0.0.1:{closed.getsockname()[1]}", bytes(32)
+    found = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
     run.note(result={"outcome": "left"})
     with pytest.raises(NetworkError, match="is that node running"):
         client_of(found)

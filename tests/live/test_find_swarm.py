@@ -11,7 +11,7 @@ from gossip.errors import NetworkError, SpecError
 from gossip.live.find_swarm import find_swarm
 from gossip.net.tickets import mint
 from gossip.runs import RunFolder
-from gossip.runs.swarmfile import Door, SwarmFile, write_swarm_file
+from gossip.runs.swarmfile import Endpoint, SwarmFile, write_swarm_file
 from gossip.spec import Experiment, load
 
 KEYS = [bytes([number]) * 32 for number in range(4)]
@@ -28,9 +28,9 @@ def experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Experiment:
 def remember(folder: Path, number: int, *members: int) -> None:
     """Node `number` listens at port `number`."""
     folder.mkdir(parents=True, exist_ok=True)
-    doors = tuple(Door(f"10.0.0.1:{each},[fd00::1]:{each}", KEYS[each].hex()) for each in members)
+    endpoints = tuple(Endpoint(f"10.0.0.1:{each},[fd00::1]:{each}", KEYS[each].hex()) for each in members)
     key = {"swarm_id": "00" * 8, "swarm_key": "11" * 32, "spec_hash": "22" * 8, "key": KEYS[number].hex()}
-    write_swarm_file(folder, SwarmFile(address=f"127.0.0.1:{number}", members=doors, **key))
+    write_swarm_file(folder, SwarmFile(address=f"127.0.0.1:{number}", members=endpoints, **key))
 
 
 def test_the_newest_run_is_meant_where_nothing_is_said(experiment: Experiment) -> None:
@@ -53,13 +53,13 @@ def test_a_long_name_is_no_ticket(experiment: Experiment) -> None:
 def test_a_run_knows_its_own_nodes_first(experiment: Experiment) -> None:
     """Each key once, the nodes of this machine before the members they knew; `gossip train` keeps its nodes below."""
     run = RunFolder.create(experiment)
-    assert find_swarm("small").permit is None and find_swarm("small").doors == ()
+    assert find_swarm("small").permit is None and find_swarm("small").endpoints == ()
     remember(run.path / "nodes" / "n0", 0, 1, 2)
     remember(run.path / "nodes" / "n1", 1, 0, 3)
     found = find_swarm("small")
     assert found.permit is not None
     own, others = ["127.0.0.1:0", "127.0.0.1:1"], ["10.0.0.1:2,[fd00::1]:2", "10.0.0.1:3,[fd00::1]:3"]
-    assert [addresses for addresses, _ in found.doors] == own + others
+    assert [addresses for addresses, _ in found.endpoints] == own + others
 
 
 def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> None:
@@ -67,9 +67,11 @@ def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> Non
     run = RunFolder.create(experiment)
     remember(run.path, 1, 2)
     for typed in ("10.0.0.1:2", "tcp://10.0.0.1:2/", "[FD00::1]:2"):
-        assert find_swarm(typed).doors[0] == ("10.0.0.1:2,[fd00::1]:2", KEYS[2])
+        assert find_swarm(typed).endpoints[0] == ("10.0.0.1:2,[fd00::1]:2", KEYS[2])
     for here in ("localhost:1", "[::1]:1"):
-        assert find_swarm(here).doors[0] == ("127.0.0.1:1", KEYS[1]), "the port is enough for a node of this machine"
+        assert find_swarm(here).endpoints[0] == ("127.0.0.1:1", KEYS[1]), (
+            "the port is enough for a node of this machine"
+        )
     with pytest.raises(NetworkError, match="knows a member there"):
         find_swarm("localhost:2")
     (RunFolder.create(experiment).path / "swarm.json").write_text("{")
@@ -84,11 +86,11 @@ def test_a_ticket_is_enough(experiment: Experiment) -> None:
     wrapped = "\n> ".join(text[start : start + 60] for start in range(0, len(text), 60))
     for pasted in (text, f'"{text}"', f"gossip node --join {text}", f"> gossip node --join {wrapped} --shard 1"):
         found = find_swarm(pasted)
-        assert found.doors == (("127.0.0.1:1", KEYS[1]),) and found.run is None
+        assert found.endpoints == (("127.0.0.1:1", KEYS[1]),) and found.run is None
 
 
 def test_a_ticket_that_cannot_be_read_is_not_printed(experiment: Experiment) -> None:
-    """Terminals are shared and logs are kept; and the longest file name is shorter than a ticket with three doors."""
+    """Terminals are shared and logs are kept; and the longest file name is shorter than a ticket with three address."""
     text = mint(b"k" * 32, [(f"127.0.0.1:{n}", KEYS[n]) for n in (1, 2, 3)], now=0.0).text()
     for broken in (text[:-8], f'"{text[:100]}1{text[101:]}"', f"gossip node --join {text[8:]}", text[:80]):
         with pytest.raises(NetworkError) as refused:

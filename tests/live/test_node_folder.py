@@ -17,7 +17,7 @@ from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.node import Node, NodeSettings
 from gossip.protocol.run_state.swarm_keys import KeptKeys
 from gossip.runs import RunFolder, RunLock
-from gossip.runs.swarmfile import Door, SwarmFile, read_swarm_file, write_swarm_file
+from gossip.runs.swarmfile import Endpoint, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import load
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
@@ -84,16 +84,20 @@ def test_a_node_that_had_joined_listens_where_others_know_it(tmp_path: Path) -> 
 
 def test_a_new_ticket_knows_better_where_a_member_is(tmp_path: Path) -> None:
     """All nodes of a cluster may come back on other machines; their old addresses lead to nobody."""
-    run, keys, other = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new(), Door("10.0.0.1:7700", "0b" * 32)
+    run, keys, other = (
+        RunFolder.create(EXPERIMENT, tmp_path / "run"),
+        KeyPair.new(),
+        Endpoint("10.0.0.1:7700", "0b" * 32),
+    )
     past_of(run, keys)
     file = read_swarm_file(run.path)
     assert file is not None
     write_swarm_file(run.path, msgspec.structs.replace(file, members=(other,)))
     home = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
     assert home.past is not None
-    assert home.past.swarm_now(None).doors() == (other,)
+    assert home.past.swarm_now(None).endpoints() == (other,)
     ticket = mint(b"k" * 32, [("10.0.0.2:7700", other.key_bytes)], now=0)
-    assert home.past.swarm_now(ticket).doors() == (Door("10.0.0.2:7700", other.key),)
+    assert home.past.swarm_now(ticket).endpoints() == (Endpoint("10.0.0.2:7700", other.key),)
     home.leave()
 
 

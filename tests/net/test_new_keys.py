@@ -18,7 +18,7 @@ from gossip.net.tickets import mint, parse_ticket, swarm_id
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp
 from gossip.protocol.run_state.swarm_keys import EarlierKey
 from gossip.runs import RunFolder
-from gossip.runs.swarmfile import Door
+from gossip.runs.swarmfile import Endpoint
 from gossip.spec import load
 
 NEW_KEY = b"n" * 32
@@ -108,10 +108,10 @@ def test_a_node_that_no_member_knew_comes_back_with_a_new_ticket(
     member.use_keys(AfterBan())
     keys = KeyPair.new()
     run = RunFolder.create(experiment, tmp_path / "run")
-    swarm = first_swarm_file(experiment, SWARM_KEY, keys, (Door(member.address, member.key.hex()),))
+    swarm = first_swarm_file(experiment, SWARM_KEY, keys, (Endpoint(member.address, member.key.hex()),))
     past = Past(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
-    doors = [(member.address, member.key)]
-    ticket = mint(NEW_KEY if is_new else SWARM_KEY, doors, now=time.time(), swarm=swarm_id(SWARM_KEY))
+    endpoints = [(member.address, member.key)]
+    ticket = mint(NEW_KEY if is_new else SWARM_KEY, endpoints, now=time.time(), swarm=swarm_id(SWARM_KEY))
     with running(member):
         entry = enter_again(back, past, ticket, has_state=True)
     assert entry.swarm_id == swarm_id(SWARM_KEY) and entry.was_here

@@ -11,7 +11,7 @@ import pytest
 from gossip.errors import SpecError
 from gossip.protocol.interface.messages import Command, SwarmKey
 from gossip.protocol.run_state.swarm_keys import EarlierKey, KeptKeys
-from gossip.runs.swarmfile import Door, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
+from gossip.runs.swarmfile import Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 
 OWN, A, B, C = ((letter * 32).encode().hex() for letter in "oabc")
 FILE = SwarmFile(
@@ -20,8 +20,8 @@ FILE = SwarmFile(
     spec_hash=bytes(8).hex(),
     key=OWN,
     incarnation=3,
-    seeds=(Door("a:1", A), Door("b:1", B)),
-    members=(Door("c:1", C), Door("b:2", B), Door("me:1", OWN)),
+    seeds=(Endpoint("a:1", A), Endpoint("b:1", B)),
+    members=(Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("me:1", OWN)),
 )
 
 
@@ -37,8 +37,8 @@ def test_it_comes_back_and_is_its_owners_alone(tmp_path: Path) -> None:
 
 
 def test_members_are_knocked_at_before_the_tickets_seeds() -> None:
-    """Each once, under the address it was last seen at; never at our own door."""
-    assert FILE.doors() == (Door("c:1", C), Door("b:2", B), Door("a:1", A))
+    """Each once, under the address it was last seen at; never at our own endpoint."""
+    assert FILE.endpoints() == (Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("a:1", A))
 
 
 def test_a_file_of_version_0_1_0_has_the_swarms_first_key(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_a_damaged_file_is_one_sentence(tmp_path: Path, damage: bytes) -> None:
 
 
 def test_another_version_and_cut_keys_are_refused(tmp_path: Path) -> None:
-    for wrong in ({"format": 2}, {"swarm_key": "00"}, {"members": (Door("c:1", "00"),)}):
+    for wrong in ({"format": 2}, {"swarm_key": "00"}, {"members": (Endpoint("c:1", "00"),)}):
         write_swarm_file(tmp_path, msgspec.structs.replace(FILE, **wrong))
         with pytest.raises(SpecError, match="not of this version"):
             read_swarm_file(tmp_path)

@@ -39,7 +39,7 @@ class Chunks(IdleWorkers):
 
     def submit(self, effect: ev.Effect) -> None:
         match effect:
-            case chunks.DealChunks(dealt):
+            case chunks.AssignChunks(dealt):
                 self.dealt = dealt
             case chunks.ReadPiece(peer, number, chunk, offset):
                 is_damaged = self._is_liar and chunk % 10 == 0

@@ -65,7 +65,7 @@ def test_a_member_is_dialed_again_that_closed_its_link_while_the_auditor_was_bus
     first.wait_for("status", 120.0, lambda event: event["step"] > 0)
     found = find_swarm(str(first.run))
     assert found.permit is not None
-    with Auditor(found.permit, found.doors) as auditor:
+    with Auditor(found.permit, found.endpoints) as auditor:
         auditor.refresh()
         (seen,) = auditor.living()
         for _ in range(2 * QUEUE_MESSAGES):  # the answers fill the queue, as a swarm's news would in time

@@ -47,7 +47,7 @@ def test_a_running_swarm_obeys_the_board(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "gossip", "node", "x.toml", "--run-dir", str(run), "--listen", "tcp://127.0.0.1:0"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as node, ending(node):
         runs, deadline = OpenRuns(), time.monotonic() + 120
-        while not (run / "swarm.json").exists() or not swarm_of_run(RunFolder(run)).doors:  # nobody to be asked yet
+        while not (run / "swarm.json").exists() or not swarm_of_run(RunFolder(run)).endpoints:  # nobody to be asked yet
             assert time.monotonic() < deadline and node.poll() is None
             with contextlib.suppress(subprocess.TimeoutExpired):
                 node.wait(0.2)

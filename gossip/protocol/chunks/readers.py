@@ -13,7 +13,7 @@ import statistics
 from collections.abc import Iterable, Iterator, Mapping
 
 from gossip.protocol.chunks.sets import set_of
-from gossip.protocol.interface.chunk_events import DealChunks
+from gossip.protocol.interface.chunk_events import AssignChunks
 from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
@@ -64,7 +64,7 @@ class ChunkAssignment:
         before, self.wanted = self.wanted, set_of(mine) | held_out
         if before == self.wanted:
             return []
-        return [DealChunks(tuple(mine)), Emit("chunks_dealt", {"chunks": len(mine), "readers": len(speeds)})]
+        return [AssignChunks(tuple(mine)), Emit("chunks_dealt", {"chunks": len(mine), "readers": len(speeds)})]
 
     def reader_of(self, chunk: int) -> bytes:
         """The member that trains on a chunk."""

@@ -26,7 +26,7 @@ class ChunkChecked:
 
 
 @dataclass(frozen=True, slots=True)
-class DealChunks:
+class AssignChunks:
     """Effect: train on these chunks from now on."""
 
     chunks: tuple[int, ...]
@@ -66,4 +66,6 @@ class DeleteChunk:
 
 
 ChunkInput = PieceRead | ChunkChecked
-ChunkEffect = DealChunks | ReadPiece | StorePiece | DownloadChunk | DeleteChunk
+ChunkEffect = AssignChunks | ReadPiece | StorePiece | DownloadChunk | DeleteChunk
+
+DealChunks = AssignChunks  # its name up to version 0.3.0
