@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import gc
 import os
 import signal
 import sys
@@ -20,6 +22,7 @@ def main() -> None:
     to save or the signal came twice.
     """
     streams.prepare()
+    atexit.register(gc.freeze)  # or Python spends 0.3 s at its exit on collecting Numba's objects
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process at once, even inside the compiler
     if os.getpid() == 1:  # a container's first process gets only those signals that it handles itself
