@@ -1,34 +1,35 @@
-"""Fixtures that start processes, end them, and show their last words when a test fails."""
+"""Fixtures that start processes, end them, and show their last events when a test fails."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+import os
+import socket
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, spec_text
-
-Start = Callable[..., GossipProcess]
+from fork_server import ForkServer
+from paced import PACED
+from processes import ONE_THREAD, GossipProcess, Start, WriteSpec, spec_text
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compiled_kernels() -> None:
-    """Compile once, so that no test measures the compiler. It is the machine's first run that pays for this."""
-    code = "from gossip.training.warmup import warm_up; warm_up()"
-    subprocess.run([sys.executable, "-c", code], check=True)
+def forks() -> Iterator[ForkServer]:
+    """Also for tests that do not fork: the server compiles the kernels, so that no test waits for the compiler."""
+    server = ForkServer(os.environ | ONE_THREAD)
+    yield server
+    server.close()
 
 
 @pytest.fixture
-def start(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
-    """start(*words) runs `gossip *words` in the test's folder."""
+def start(tmp_path: Path, request: pytest.FixtureRequest, forks: ForkServer) -> Iterator[Start]:
+    """start(*words) runs `gossip *words` in the test's folder: as a fork, or with forks=None in a new interpreter."""
     processes: list[GossipProcess] = []
 
     def start(*words: Any, name: str = "", cwd: Path = tmp_path, **more: Any) -> GossipProcess:
         name = name or f"p{len(processes)}"
-        processes.append(GossipProcess(*words, cwd=cwd, name=name, **more))
+        processes.append(GossipProcess(*words, cwd=cwd, name=name, **({"forks": forks} | more)))
         return processes[-1]
 
     yield start
@@ -40,19 +41,22 @@ def start(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
 
 @pytest.fixture
 def start_node(start: Start, tmp_path: Path) -> Start:
-    """start_node(spec or "--join", ...) runs a node on loopback that keeps its run in the test's folder."""
+    """start_node(spec or "--join", ...) runs a node on loopback that keeps its run in the test's folder.
+
+    Its steps are paced (`paced.py`), so that it leaves the cores to others while a test waits. prefix=(): full speed.
+    """
     count = iter(range(100))
 
-    def start_node(*words: Any, name: str = "", **more: Any) -> GossipProcess:
+    def start_node(*words: Any, name: str = "", prefix: tuple[str, ...] = PACED, **more: Any) -> GossipProcess:
         name = name or f"node{next(count)}"
         own = ("--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, "--name", name)
-        return start("node", *own, *words, name=name, **more)  # of an option given twice the last counts
+        return start("node", *own, *words, name=name, prefix=prefix, **more)  # the last of two options counts
 
     return start_node
 
 
 @pytest.fixture
-def write_spec(tmp_path: Path) -> Callable[..., Path]:
+def write_spec(tmp_path: Path) -> WriteSpec:
     """write_spec(section_key=value, ...) -> the file."""
 
     def write(file: str = "test.toml", **changes: Any) -> Path:
@@ -61,6 +65,14 @@ def write_spec(tmp_path: Path) -> Callable[..., Path]:
         return path
 
     return write
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A port on loopback that refuses connections, and that no other process can take during the test."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()[1]
 
 
 @pytest.hookimpl(wrapper=True)

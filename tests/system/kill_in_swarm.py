@@ -6,6 +6,7 @@ with two cores, and so that the samples that outlast the kills are known beforeh
 
 from __future__ import annotations
 
+import functools
 import itertools
 import random
 import time
@@ -13,9 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lives import INTERVAL_S, LIFE_S, Life, Losses, Story, check_lives, drawn_hour, lives_of
+from fork_server import ForkServer
+from lives import INTERVAL_S, LIFE_S, Life, Losses, check_lives, lives_of, wait_at_random
 from paced import PACED, STEP_S
-from processes import GossipProcess, spec_text, wait_until
+from processes import EventTail, GossipProcess, spec_text, wait_until
 
 from gossip.observe import Event
 
@@ -31,11 +33,11 @@ class Calm:
 
     def __init__(self, process: GossipProcess) -> None:
         self.process = process
-        self.story = Story(process.run)
+        self.story = EventTail(process.run)
         self.view: dict[str, str] = {}  # the last it said of each member
         self.deaths: list[str] = []
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         assert self.process.process.poll() in (None, 0), self.process.story()
         for event in self.story.read():
             if event["event"] in VIEWS:
@@ -43,15 +45,16 @@ class Calm:
                 self.deaths += [event["peer"]] * (event["event"] == "member_dead")
 
     def sees_alive(self, peer: str) -> bool:
-        self.look()
+        self.refresh()
         return self.view.get(peer) == "alive"
 
 
 class Swarm:
     """A founder and those who join it, each in a run folder of its own."""
 
-    def __init__(self, folder: Path, names: list[str], samples: int) -> None:
+    def __init__(self, folder: Path, names: list[str], samples: int, forks: ForkServer | None = None) -> None:
         """Returns once all of them train."""
+        self.forks = forks
         folder.mkdir()
         spec = folder / "swarm.toml"
         spec.write_text(
@@ -65,7 +68,7 @@ class Swarm:
             join = ("--join", self.processes[names[0]].ticket()) if shard else ()
             words = ("node", spec, *join, "--listen", "tcp://127.0.0.1:0", "--shard", str(shard), "--name", name)
             self.processes[name] = GossipProcess(
-                *words, "--json", "--run-dir", folder / name, cwd=folder, name=name, prefix=PACED
+                *words, "--json", "--run-dir", folder / name, cwd=folder, name=name, prefix=PACED, forks=forks
             )
         for process in self.processes.values():
             process.wait_for("training", 60.0)
@@ -73,6 +76,10 @@ class Swarm:
     def accuracies(self, within_s: float) -> dict[str, float]:
         """At its end."""
         return {name: process.result(within_s)["accuracy"] for name, process in self.processes.items()}
+
+    def close(self) -> None:
+        for process in self.processes.values():
+            process.close()
 
 
 def kill_in_swarm(
@@ -86,36 +93,37 @@ def kill_in_swarm(
     swarm = Swarm(folder / "killed", names, samples)
     beside = Swarm(folder / "calm", names, samples)
     try:
-        found = _play(swarm, draw, kills)
+        found = play_kills(swarm, draw, kills)
         longest_s = samples * STEP_S / BATCH + 60.0
         killed, calm = swarm.accuracies(longest_s), beside.accuracies(longest_s)
     finally:
-        for process in (*swarm.processes.values(), *beside.processes.values()):
-            process.close()
+        swarm.close()
+        beside.close()
     return found | {"accuracy_killed": killed, "accuracy_calm": calm}
 
 
-def _play(swarm: Swarm, draw: random.Random, kills: int) -> dict[str, Any]:
+def play_kills(swarm: Swarm, draw: random.Random, kills: int) -> dict[str, Any]:
+    """Kill and restart the node named "victim", check each of its lives, and return what the kills cost."""
     victim, *others = (swarm.processes["victim"], *(p for name, p in swarm.processes.items() if name != "victim"))
     calm = [Calm(process) for process in others]
     calm_keys = [process.all("started")[0]["key"] for process in others]
     key = victim.all("started")[0]["key"]
     wait_until(lambda: all(one.sees_alive(key) for one in calm), BACK_S, "the others see the victim")
-    story, losses, returns = Story(victim.run), Losses(), Returns()
+    story, losses, returns = EventTail(victim.run), Losses(), Returns()
     life = Life(story, victim)
     words = ("node", "--run-dir", victim.run)
     while len(losses) < kills:
         if draw.random() < SETTLED:
             returns.wait_until_back(life, calm, key, calm_keys)
-            life.rests(draw.uniform(0, LIFE_S / 2))
+            life.survives(draw.uniform(0, LIFE_S / 2))
         else:
-            drawn_hour(draw, life)
+            wait_at_random(draw, life)
         for one in calm:
-            one.look()
+            one.refresh()
         loss = life.kill()
         assert loss is not None, f"the run was over after {len(losses)} kills"
         losses.add(loss)
-        life = Life.start(story, *words, cwd=victim.cwd, name=victim.name, prefix=PACED)
+        life = Life.start(story, *words, cwd=victim.cwd, name=victim.name, prefix=PACED, forks=swarm.forks)
         swarm.processes[victim.name] = life.process
     returns.wait_until_back(life, calm, key, calm_keys)
     check_lives(story.events)
@@ -148,8 +156,8 @@ class Returns:
             self.longest_to_exchange_s = max(self.longest_to_exchange_s, exchanged["t"] - began["t"])
             self.longest_to_view_s = max(self.longest_to_view_s, time.time() - began["t"])
         for one, other in itertools.product(calm, calm_keys):
-            own = one.process.all("started")[0]["key"]
-            assert own == other or one.sees_alive(other), f"{one.process.name} holds {other} for {one.view.get(other)}"
+            if other != one.process.key():
+                wait_until(functools.partial(one.sees_alive, other), BACK_S, f"{one.process.name} sees {other} alive")
 
 
 def _choices(events: list[Event]) -> dict[str, int]:

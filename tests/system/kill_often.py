@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from kill_in_swarm import kill_in_swarm
-from lives import INTERVAL_S, SLACK_S, Life, Losses, Story, check_lives, drawn_hour
-from processes import GossipProcess, patient, spec_text
+from lives import INTERVAL_S, SLACK_S, Life, Losses, check_lives, wait_at_random
+from processes import EventTail, GossipProcess, patient, spec_text
 
 
 def write_spec(folder: Path, samples: int) -> Path:
@@ -39,10 +39,10 @@ def kill_often(folder: Path, kills: int, seed: int, samples: int) -> dict[str, A
     calm = GossipProcess("node", spec, "--run-dir", folder / "calm", "--json", cwd=folder, name="calm")
     with contextlib.closing(calm):
         words = ("node", spec, "--run-dir", folder / "victim")
-        story, losses = Story(folder / "victim"), Losses()
+        story, losses = EventTail(folder / "victim"), Losses()
         while len(losses) < kills:
             life = Life.start(story, *words, cwd=folder, name="victim")
-            drawn_hour(draw, life)
+            wait_at_random(draw, life)
             loss = life.kill()
             if loss is None:
                 break

@@ -6,7 +6,7 @@ Started before the usual command line: lazy_node.py PYTHON -m gossip node ...
 from __future__ import annotations
 
 import sys
-import threading
+import time
 
 from gossip.__main__ import main
 from gossip.live import node
@@ -14,12 +14,11 @@ from gossip.sim.lazy_members import LazyTrainer
 
 STEP_S = 0.003
 LAZY = (sys.executable, __file__)
-_never = threading.Event()
 
 
 class PacedLazyTrainer(LazyTrainer):
     def step(self) -> float:
-        _never.wait(STEP_S)
+        time.sleep(STEP_S)
         return super().step()
 
 

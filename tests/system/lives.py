@@ -11,9 +11,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from processes import GossipProcess, wait_until
+from processes import EventTail, GossipProcess, wait_until
 
-from gossip.observe import Event, parse_event
+from gossip.observe import Event
 
 INTERVAL_S = 1.0  # between checkpoints
 SLACK_S = 2.0  # a save's duration, and a tick's lateness on a busy machine
@@ -22,38 +22,17 @@ START_S, LIFE_S = 1.5, 3.0  # at most, after the process began, or after it bega
 TOLD_EVERY = 10  # kills
 
 
-class Story:
-    """A node's events.jsonl, read on as it grows."""
-
-    def __init__(self, run: Path) -> None:
-        self.events: list[Event] = []
-        self._path = run / "events.jsonl"
-        self._offset = 0
-
-    def read(self) -> list[Event]:
-        """What is new in it since the last call."""
-        if not self._path.exists():
-            return []
-        with self._path.open("rb") as file:
-            file.seek(self._offset)
-            *lines, half = file.read().split(b"\n")
-            self._offset = file.tell() - len(half)
-        new = [event for line in lines if (event := parse_event(line.decode(errors="replace")))]
-        self.events += new
-        return new
-
-
 class Life:
     """One process in a run folder, from its start to its kill."""
 
-    def __init__(self, story: Story, process: GossipProcess, before: int = 0) -> None:
+    def __init__(self, story: EventTail, process: GossipProcess, before: int = 0) -> None:
         """before: how many events were there when it began."""
         self.process = process
         self._story = story
         self._before = before
 
     @classmethod
-    def start(cls, story: Story, *words: str | Path, **more: Any) -> Life:
+    def start(cls, story: EventTail, *words: str | Path, **more: Any) -> Life:
         """more: for GossipProcess."""
         story.read()
         return cls(story, GossipProcess(*words, "--json", **more), len(story.events))
@@ -72,17 +51,17 @@ class Life:
         """The first event of one of these names; None if the run ends before."""
         unseen = self._story.events[self._before :]
 
-        def look() -> Event | bool:
+        def poll() -> Event | bool:
             is_over = self.process.process.poll() is not None
             unseen.extend(self._story.read())
             found = next((event for event in unseen if event["event"] in names), None)
             unseen.clear()
             return found or is_over
 
-        found = wait_until(look, within_s, f"{names} of {self.process.run}")
+        found = wait_until(poll, within_s, f"{names} of {self.process.run}")
         return found if isinstance(found, dict) else None
 
-    def rests(self, seconds: float) -> bool:
+    def survives(self, seconds: float) -> bool:
         """False where it has ended by itself before."""
         try:
             self.process.process.wait(seconds)
@@ -107,7 +86,7 @@ class Loss:
         self.lost_s = lost_s  # since the state on the disk was copied
         self.write_s = write_s  # the longest save of this life
         self.late_s = late_s  # the latest that one was asked for, after it was due
-        # From its last word to the kill. A node that trains among others has many a second: it was starved, or a step
+        # From its last event to the kill. A node that trains among others has many a second: it was starved, or a step
         # took that long.
         self.silent_s = silent_s
 
@@ -158,12 +137,12 @@ class Losses:
         }
 
 
-def drawn_hour(draw: random.Random, life: Life) -> bool:
+def wait_at_random(draw: random.Random, life: Life) -> bool:
     """Until a random moment of this life, in its start or in its training; False where it ended by itself before."""
     is_early, start_s, life_s = draw.random() < EARLY, draw.uniform(0, START_S), draw.uniform(0, LIFE_S)
     if is_early:
-        return life.rests(start_s)
-    return life.wait_for("training") is not None and life.rests(life_s)
+        return life.survives(start_s)
+    return life.wait_for("training") is not None and life.survives(life_s)
 
 
 def lives_of(events: list[Event]) -> list[list[Event]]:

@@ -6,12 +6,14 @@ import contextlib
 import itertools
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import netlab
 import pytest
 from netlab import Machine, ip, make
+from paced import PACED
+from processes import GossipProcess, Start
 
 _COUNT = itertools.count()
 
@@ -47,7 +49,7 @@ def _lay_cable(first: Machine, second: Machine) -> None:
         ip("-n", name, "link", "set", "lo", "up")
         ip("-n", name, "addr", "add", f"{machine.ip}/24", "dev", name)
         ip("-n", name, "link", "set", name, "address", machine.mac, "up")
-        ip("-n", name, "route", "add", "default", "dev", name)  # how a machine finds its own outside address
+        ip("-n", name, "route", "add", "default", "dev", name)  # how a machine finds its own public address
         ip("-n", name, "neigh", "add", other.ip, "lladdr", other.mac, "dev", name)  # nor ARP
 
 
@@ -60,6 +62,16 @@ def machines(count: int) -> Iterator[netlab.Machines]:
         except netlab.NoMachinesError as error:
             pytest.skip(str(error))
         yield found
+
+
+def start_on(places: Sequence[Machine], start_node: Start, spec: Path, *words: str, **env: str) -> list[GossipProcess]:
+    """One swarm, with a paced node on each machine. Node i is named ni and trains on shard i."""
+    nodes: list[GossipProcess] = []
+    for number, place in enumerate(places):
+        entry = ("--join", nodes[0].ticket()) if nodes else (spec,)
+        own = ("--listen", f"tcp://{place.ip}:7700", "--shard", number)
+        nodes.append(start_node(*entry, *own, *words, prefix=(*place.prefix, *PACED), name=f"n{number}", **env))
+    return nodes
 
 
 def firewall(machine: Machine, incoming: str, outgoing: str = "") -> None:
@@ -78,7 +90,7 @@ def firewall(machine: Machine, incoming: str, outgoing: str = "") -> None:
 
 
 def cut_off(machine: Machine, *others: Machine) -> None:
-    """Nothing passes between it and those, both ways and without a word; without others: between it and anybody."""
+    """Nothing passes between it and those, silently and both ways; without others: between it and anybody."""
     ips = ", ".join(other.ip for other in others)
     if others:
         firewall(machine, f"ip saddr {{ {ips} }} drop", f"ip daddr {{ {ips} }} drop")
@@ -87,7 +99,7 @@ def cut_off(machine: Machine, *others: Machine) -> None:
 
 
 def outbound_only(machine: Machine) -> None:
-    """As behind a NAT: who knocks there hears nothing."""
+    """As behind a NAT: whoever dials it gets no answer."""
     firewall(machine, "tcp flags & (syn | ack) == syn drop")
 
 
@@ -96,12 +108,11 @@ def open_up(machine: Machine) -> None:
 
 
 def readme_blocks(section: str) -> list[tuple[str, str]]:
-    """(info string, text) of the fenced blocks in a section of README.md; skips where there is none."""
+    """(info string, text) of the fenced blocks in a section of README.md."""
     readme = Path(__file__).parents[2] / "README.md"
-    text = readme.read_text(encoding="utf-8") if readme.exists() else ""
+    text = readme.read_text(encoding="utf-8")
     _, found, rest = text.partition(f"\n## {section}\n")
-    if not found:
-        pytest.skip(f"README.md has no section {section!r}")
+    assert found, f"README.md has no section {section!r}"
     lines, blocks = rest.partition("\n## ")[0].splitlines(), []
     while lines:
         line = lines.pop(0)

@@ -3,25 +3,26 @@
     python tests/system/paced.py PYTHON -m gossip node ...
 
 Put before a command (`GossipProcess(prefix=PACED)`). As with a step of that length, what is asked of the trainer waits
-for its end.
+for its end. $PACED_STEP_S sets another length.
 """
 
 from __future__ import annotations
 
+import os
 import sys
-import threading
+import time
 
 from gossip.__main__ import main
 from gossip.training.trainer import Trainer
 
 STEP_S = 0.01
 PACED = (sys.executable, __file__)
-_step, _never = Trainer.step, threading.Event()
+_step = Trainer.step
 
 
 def paced_step(trainer: Trainer) -> float:
     loss = _step(trainer)
-    _never.wait(STEP_S)
+    time.sleep(float(os.environ.get("PACED_STEP_S", STEP_S)))
     return loss
 
 

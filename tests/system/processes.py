@@ -10,15 +10,18 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from PIL import Image, ImageDraw, ImageFont
 
-from gossip.observe import Event, read_events
+from gossip.observe import Event, parse_event
+
+if TYPE_CHECKING:
+    from fork_server import Fork, ForkServer
 
 GOSSIP = [sys.executable, "-m", "gossip"]
 ONE_THREAD = dict.fromkeys(("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
-LOOK_EVERY_S = 0.03  # at a file that grows: there is nothing to select on
+POLL_EVERY_S = 0.03  # for a file that grows there is nothing to select on
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell's background job ignores Ctrl-C, and so would every process started here.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -65,7 +68,7 @@ def wait_until(is_true: Callable[[], Any], within_s: float, what: str) -> Any:
     while not (found := is_true()):
         # Asked anew each time: a load that has just begun is in no average yet.
         assert time.monotonic() < began + patient(within_s), f"not within {within_s:g} s: {what}"
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
     return found
 
 
@@ -77,32 +80,66 @@ def is_running(pid: int) -> bool:
         return False
 
 
+class EventTail:
+    """A node's events.jsonl, read on as it grows."""
+
+    def __init__(self, run: Path) -> None:
+        self.run = run
+        self.events: list[Event] = []
+        self._offset = 0
+
+    def read(self) -> list[Event]:
+        """What is new in it since the last call."""
+        try:
+            with (self.run / "events.jsonl").open("rb") as file:
+                file.seek(self._offset)
+                *lines, half = file.read().split(b"\n")
+                self._offset = file.tell() - len(half)
+        except FileNotFoundError:
+            return []
+        new = [event for line in lines if (event := parse_event(line.decode(errors="replace")))]
+        self.events += new
+        return new
+
+
 class GossipProcess:
     """One `gossip` command in a folder of its own, whose output goes to files there."""
 
-    def __init__(self, *words: str | Path, cwd: Path, name: str, prefix: tuple[str, ...] = (), **env: str) -> None:
+    def __init__(
+        self,
+        *words: str | Path,
+        cwd: Path,
+        name: str,
+        prefix: tuple[str, ...] = (),
+        forks: ForkServer | None = None,
+        **env: str,
+    ) -> None:
+        """forks: starts it if it can. Otherwise it gets a new interpreter."""
         self.name = name
         self.cwd = cwd
         self.out, self.err = cwd / f"{name}.out", cwd / f"{name}.err"
         self.run = cwd / name  # a node's run folder; see `start_node`
+        self._tail = EventTail(self.run)
         self.began_at = time.time()
+        command, environment = [*prefix, *GOSSIP, *map(str, words)], os.environ | ONE_THREAD | env
+        self.process: subprocess.Popen[bytes] | Fork
         with self.out.open("wb") as out, self.err.open("wb") as err:
-            self.process = subprocess.Popen(
-                [*prefix, *GOSSIP, *map(str, words)],
-                cwd=cwd,
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=err,
-                env=os.environ | ONE_THREAD | env,
-                process_group=0,
-            )
+            if forks and forks.can_start(command, env):
+                self.process = forks.start(command, cwd, out, err, environment)
+            else:
+                self.process = subprocess.Popen(
+                    command, cwd=cwd, stdin=subprocess.PIPE, stdout=out, stderr=err, env=environment, process_group=0
+                )
 
     # -- What it says --------------------------------------------------------------------------------
 
     @property
     def events(self) -> list[Event]:
-        path = self.run / "events.jsonl"
-        return list(read_events(path)) if path.exists() else []
+        """All in its run folder, those of earlier processes included."""
+        if self._tail.run != self.run:
+            self._tail = EventTail(self.run)
+        self._tail.read()
+        return list(self._tail.events)
 
     def all(self, name: str) -> list[Event]:
         return [event for event in self.events if event["event"] == name]
@@ -110,34 +147,35 @@ class GossipProcess:
     def wait_for(self, name: str, within_s: float = 20.0, when: Callable[[Event], bool] = lambda e: True) -> Event:
         """The first event of this name for which `when` holds."""
 
-        def look() -> Event | None:
+        def poll() -> Event | None:
+            is_alive = self.process.poll() is None  # first: it may write the event and end in between
             found = next((event for event in self.all(name) if when(event)), None)
-            assert found or self.process.poll() is None, f"{self.name} ended before {name}\n{self.story()}"
+            assert found or is_alive, f"{self.name} ended before {name}\n{self.story()}"
             return found
 
-        return wait_until(look, within_s, f"{name} of {self.name}")
+        return wait_until(poll, within_s, f"{name} of {self.name}")
 
     def wait_for_text(self, text: str, within_s: float = 20.0) -> str:
         """The rest of the first line of its output that begins with `text`."""
 
-        def look() -> str | None:
+        def poll() -> str | None:
+            is_alive = self.process.poll() is None
             lines = self.out.read_text(errors="replace").splitlines(keepends=True)
             found = next((line for line in lines if line.startswith(text) and line.endswith("\n")), None)
-            assert found or self.process.poll() is None, f"{self.name} ended before it said {text!r}\n{self.story()}"
+            assert found or is_alive, f"{self.name} ended before it said {text!r}\n{self.story()}"
             return found
 
-        return wait_until(look, within_s, f"{self.name} says {text!r}").removeprefix(text).strip()
+        return wait_until(poll, within_s, f"{self.name} says {text!r}").removeprefix(text).strip()
 
     def ticket(self) -> str:
         return self.wait_for_text("gossip node --join ")
 
-    def waited_for_cpu_s(self) -> float:
-        """How long its main thread could have run and was not let, since its start."""
-        pid = self.process.pid
-        return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[1]) / 1e9
+    def key(self) -> str:
+        """The node's key, as short as events have it."""
+        return self.wait_for("started")["key"]
 
     def story(self) -> str:
-        """Its last words, for a failure."""
+        """Its last events and output, for a failure."""
         events = [json.dumps(event)[:300] for event in self.events[-12:]]
         output = [f"{path.name}: {path.read_text(errors='replace')[-1500:]}" for path in (self.out, self.err)]
         return "\n".join([f"--- {self.name}, exit status {self.process.poll()}", *events, *output])
@@ -173,3 +211,7 @@ class GossipProcess:
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
+
+
+Start = Callable[..., GossipProcess]  # the fixtures `start` and `start_node`
+WriteSpec = Callable[..., Path]  # the fixture `write_spec`

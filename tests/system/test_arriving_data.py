@@ -6,20 +6,23 @@ import functools
 import http.server
 import shutil
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
-from processes import GossipProcess, wait_until
+from processes import GossipProcess, Start, WriteSpec, wait_until
 
 from gossip.data.recipes import find_recipe, read_recipe
 from gossip.data.store import load_dataset
 from gossip.spec.experiment import recipe_to_toml
 
 pytestmark = pytest.mark.slow
-Start = Callable[..., GossipProcess]
-LONG = {"train_time": "120 s", "train_samples": 10**9}  # longer than a test waits, with a look every three seconds
+LONG = {
+    "train_time": "120 s",
+    "train_samples": 10**9,
+}  # longer than a test waits; an evaluation every 3 s
+QUICK = {"PACED_STEP_S": "0.004"}
 
 
 def wait_until_good(*nodes: GossipProcess) -> None:
@@ -67,19 +70,21 @@ def server(prepared: Path) -> Iterator[Server]:
 
 
 def test_a_newcomer_needs_nothing_but_a_ticket(
-    start_node: Start, write_spec: Callable[..., Path], prepared: Path, tmp_path: Path
+    start_node: Start, write_spec: WriteSpec, prepared: Path, tmp_path: Path
 ) -> None:
     """Its part of the data, and all held-out samples, come from the member that has them."""
     spec = write_spec(data_recipe=str(prepared / "recipe.toml"), data_shards=2, **LONG)
-    first = start_node(spec, "--json", "--data-dir", prepared, name="first", GOSSIP_CACHE=str(tmp_path / "one"))
-    joiner = start_node("--json", "--join", first.ticket(), name="joiner", GOSSIP_CACHE=str(tmp_path / "two"))
+    first = start_node(
+        spec, "--json", "--data-dir", prepared, name="first", GOSSIP_CACHE=str(tmp_path / "one"), **QUICK
+    )
+    joiner = start_node("--json", "--join", first.ticket(), name="joiner", GOSSIP_CACHE=str(tmp_path / "two"), **QUICK)
     joiner.wait_for("chunks_dealt", 40.0)
     count = (prepared / "manifest.json").read_text().count('"part": "train"')
 
-    def dealt() -> int:
+    def assigned() -> int:
         return sum(node.all("chunks_dealt")[-1]["chunks"] for node in (first, joiner))
 
-    wait_until(lambda: dealt() == count, 40.0, "each chunk has one reader")
+    wait_until(lambda: assigned() == count, 40.0, "each chunk has one reader")
     wait_until_good(first, joiner)
     chunks = len(list((prepared / "chunks").iterdir()))
     mine = joiner.all("chunks_dealt")[-1]["chunks"] + chunks - count
@@ -89,17 +94,22 @@ def test_a_newcomer_needs_nothing_but_a_ticket(
 
 
 def test_a_web_server_sends_one_copy(
-    start_node: Start, write_spec: Callable[..., Path], prepared: Path, server: Server, tmp_path: Path
+    start_node: Start, write_spec: WriteSpec, prepared: Path, server: Server, tmp_path: Path
 ) -> None:
     """To three nodes that all train on everything; they begin before it is there, and learn without the server."""
     recipe = read_recipe(prepared / "recipe.toml")
     text = recipe_to_toml(recipe) + f'urls = ["http://127.0.0.1:{server.server_port}/manifest.json"]\n'
     (tmp_path / "web.toml").write_text(text)
     spec = write_spec(data_recipe=str(tmp_path / "web.toml"), data_shards=1, **LONG)
-    nodes = [start_node("--json", spec, name="n0", GOSSIP_CACHE=str(tmp_path / "cache0"))]
+    nodes = [start_node("--json", spec, name="n0", GOSSIP_CACHE=str(tmp_path / "cache0"), **QUICK)]
     nodes += [
         start_node(
-            "--json", "--join", nodes[0].ticket(), name=f"n{number}", GOSSIP_CACHE=str(tmp_path / f"cache{number}")
+            "--json",
+            "--join",
+            nodes[0].ticket(),
+            name=f"n{number}",
+            GOSSIP_CACHE=str(tmp_path / f"cache{number}"),
+            **QUICK,
         )
         for number in (1, 2)
     ]

@@ -2,45 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from pathlib import Path
-
 import pytest
 from lazy_node import LAZY
-from processes import GossipProcess
+from processes import Start, WriteSpec
 
 from gossip.live.auditor import Auditor
 from gossip.live.find_swarm import find_swarm
 from gossip.protocol.interface.messages import QUEUE_MESSAGES
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
-
-STEPS = 4_000  # the last quarter of them is judged
+STEPS = 1_500  # the last quarter of them is judged
 AUDITS = 8  # at most: one alone may be unclear, since invented losses can fit a little by chance
 
 
 @pytest.mark.slow
 def test_a_member_that_makes_no_steps_is_named(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """The others are not, and train on. Whoever is asked for by name is audited alone."""
+    """The honest one is not, and trains on. Whoever is asked for by name is audited alone."""
     spec = write_spec(train_warmup=0.0)
-    first = start_node(spec, name="first")
-    second = start_node("--join", first.ticket(), name="second")
+    first = start_node(spec, name="first", PACED_STEP_S="0.003")
     idle = start_node("--join", first.ticket(), name="idle", prefix=LAZY)
-    for node in (first, second, idle):
-        node.wait_for("status", 120.0, lambda event: event["step"] > STEPS and event["members"] == 3)
-    keys = {node.wait_for("started")["key"]: node.name for node in (first, second, idle)}
+    for node in (first, idle):
+        node.wait_for("status", 120.0, lambda event: event["step"] > STEPS and event["members"] == 2)
+    keys = {node.wait_for("started")["key"]: node.name for node in (first, idle)}
 
     audit = start("audit", first.run, "--json")
     audit.wait(60.0)
     found = {keys[each["key"][:8]]: each for each in audit.json()["members"]}
     print(found)
-    for name in ("first", "second"):  # on a busy machine they may answer too late to be believed
-        assert found[name]["verdict"] != "unsound" and found[name]["loss_correlation"] > 0.5
+    # On a busy machine it may answer too late to be called sound.
+    assert found["first"]["verdict"] != "unsound" and found["first"]["loss_correlation"] > 0.5
     assert found["first"]["gradient_cosine"] > 0.999
     assert all(each["bytes"] < 4 * 101_770 + 400_000 for each in found.values())
-    (shown,) = second.all("work_shown")
-    second.wait_for("status", when=lambda event: event["t"] > shown["t"] and event["step"] > found["second"]["steps"])
+    (shown,) = first.all("work_shown")
+    first.wait_for("status", when=lambda event: event["t"] > shown["t"] and event["step"] > found["first"]["steps"])
 
     verdicts = [found["idle"]["verdict"]]
     while verdicts[-1] == "unclear" and len(verdicts) < AUDITS:

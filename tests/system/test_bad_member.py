@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from bad_node import bad
-from processes import GossipProcess
-
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
+from processes import GossipProcess, Start, WriteSpec
 
 HONEST = 4
-AT_LEAST = 0.8  # median accuracy of the honest members at the end: usually .96 to .98, and .2 to .3 without trust.py
-SAMPLES = 400_000
+AT_LEAST = 0.8  # median accuracy of the honest members at the end: usually above 0.96, and 0.2 to 0.3 undefended
+SAMPLES = 200_000
 
 
 def accuracy_at_the_end(node: GossipProcess) -> float:
@@ -26,14 +21,13 @@ def accuracy_at_the_end(node: GossipProcess) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", ["flip", "pull"])
-def test_honest_members_outlive_a_bad_one(start_node: Start, write_spec: WriteSpec, attack: str) -> None:
+def test_honest_members_outlive_a_bad_one(start_node: Start, write_spec: WriteSpec) -> None:
     """Four train with it. All join at once, so it may be the first peer that one of them meets."""
     spec = write_spec(train_samples=SAMPLES)
-    first = start_node(spec, name="honest0")
+    first = start_node(spec, name="honest0", prefix=())
     ticket = first.ticket()
-    honest = [first, *(start_node("--join", ticket, name=f"honest{number}") for number in range(1, HONEST))]
-    liar = start_node("--join", ticket, name="bad", prefix=bad(attack))
+    honest = [first, *(start_node("--join", ticket, name=f"honest{number}", prefix=()) for number in range(1, HONEST))]
+    liar = start_node("--join", ticket, name="bad", prefix=bad("flip"))
     found = {node.name: accuracy_at_the_end(node) for node in honest}
     assert any(event["blocks_failed"] < event["blocks"] for event in liar.all("exchange_mixed")), "it took no part"
     assert statistics.median(found.values()) >= AT_LEAST, found

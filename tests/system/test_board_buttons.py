@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from processes import Start, WriteSpec, wait_until
 
 from gossip.apps.board.buttons import may_tell, tell
 from gossip.apps.board.run_state import OpenRuns
@@ -19,53 +15,29 @@ from gossip.live.find_swarm import swarm_of_run
 from gossip.runs import RunFolder
 from gossip.runs.listing import mark
 
-SPEC = """
-name = "buttons"
-[data]
-recipe = "glyphs"
-[model]
-preset = "mlp"
-[train]
-samples = 1000000000
-"""
-
-
-@contextlib.contextmanager
-def ending(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """A test that fails leaves no node behind."""
-    try:
-        yield
-    finally:
-        process.kill()
-
 
 @pytest.mark.slow
-def test_a_running_swarm_obeys_the_board(tmp_path: Path) -> None:
-    """Pause, go on, another learning rate; a sick run's rate is halved; and the end for all nodes."""
-    (tmp_path / "x.toml").write_text(SPEC)
-    run = tmp_path / "runs/a"
-    command = [sys.executable, "-m", "gossip", "node", "x.toml", "--run-dir", str(run), "--listen", "tcp://127.0.0.1:0"]
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as node, ending(node):
-        runs, deadline = OpenRuns(), time.monotonic() + 120
-        while not (run / "swarm.json").exists() or not swarm_of_run(RunFolder(run)).endpoints:  # nobody to be asked yet
-            assert time.monotonic() < deadline and node.poll() is None
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                node.wait(0.2)
-        assert may_tell(run)
-        assert tell(run, "pause") == {"members": 1, "missing": 0}
-        assert tell(run, "resume") == {"members": 1, "missing": 0}
-        assert tell(run, "set lr", "0.01") == {"members": 1, "missing": 0}
-        with pytest.raises(SpecError, match="expected one of pause, resume"):
-            tell(run, "explode")
-        mark(run, if_sick="halve")
-        messages: list[str] = []
-        watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
-        guess = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
-        for finding in (guess, guess | {"is_certain": True}, guess | {"is_certain": True}):
-            watch._on("a", finding)
-        rates = [text.partition("learning rate is ")[2] for text in messages]
-        assert rates == ["", "0.005 now.", "0.0025 now."], "only for what is certain, and half of what it is now"
-        assert tell(run, "stop")["missing"] == 0  # it may have left by now
-        assert node.wait(60) == 0
+def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+    """Pause, go on, another learning rate; an unhealthy run's rate is halved; and the end for all nodes."""
+    run, runs = tmp_path / "runs/a", OpenRuns()
+    node = start_node(write_spec(), "--run-dir", run)
+    node.ticket()
+    wait_until(lambda: swarm_of_run(RunFolder(run)).endpoints, 60.0, "the run folder has the node's address")
+    assert may_tell(run)
+    assert tell(run, "pause") == {"members": 1, "missing": 0}
+    assert tell(run, "resume") == {"members": 1, "missing": 0}
+    assert tell(run, "set lr", "0.01") == {"members": 1, "missing": 0}
+    with pytest.raises(SpecError, match="expected one of pause, resume"):
+        tell(run, "explode")
+    mark(run, if_sick="halve")
+    messages: list[str] = []
+    watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
+    guess = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
+    for finding in (guess, guess | {"is_certain": True}, guess | {"is_certain": True}):
+        watch._on("a", finding)
+    rates = [text.partition("learning rate is ")[2] for text in messages]
+    assert rates == ["", "0.005 now.", "0.0025 now."], "only for what is certain, and half of what it is now"
+    assert tell(run, "stop")["missing"] == 0  # it may have left by now
+    assert node.wait(60) == 0
     said = [event.get("name") for event in runs.look(run)["moments"] if event["event"] == "command"]
     assert said == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]

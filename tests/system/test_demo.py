@@ -1,22 +1,20 @@
-"""`gossip demo`: everything it says happened did happen, and it takes a minute at most."""
+"""`gossip demo`: everything it says happened did happen. analysis/bench/fresh_demo.py times it."""
 
 from __future__ import annotations
 
 import xml.etree.ElementTree as ET
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess, patient
+from processes import Start
 
 from gossip.observe import read_events
 
 pytestmark = pytest.mark.slow
-Start = Callable[..., GossipProcess]
 
 
 def test_the_demo(start: Start, tmp_path: Path) -> None:
-    result = start("demo", "--json").result(75)
+    result = start("demo", "--json").result(150)
     ends = {node["id"]: node["end"] for node in result["nodes"]}
     assert ends == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
     assert result["survivors"] == ["n2", "n3", "n4", "n5"]
@@ -24,7 +22,6 @@ def test_the_demo(start: Start, tmp_path: Path) -> None:
     assert result["accuracy_alone_max"] <= 0.35
     assert result["accuracy_min"] >= 0.96
     print({key: result[key] for key in ("accuracy_min", "accuracy_alone_max", "seconds", "seconds_total")})
-    assert result["seconds_total"] <= patient(60)
 
     run = tmp_path / "runs" / "demo"
     files = {path.name for path in run.iterdir()}

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess, is_running, wait_until
+from processes import Start, WriteSpec, is_running, wait_until
 
 from gossip.runs.pidfile import running_pid
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
 QUIET = ("--listen", "tcp://127.0.0.1:0")
 
 
@@ -35,12 +33,15 @@ def test_a_life_in_the_background(start: Start, write_spec: WriteSpec, tmp_path:
     assert os.getsid(pid) == pid
     assert (run / "node.log").stat().st_mode & 0o077 == 0, "it holds a ticket"
 
-    joined = start("node", "--join", begun["ticket"], "--detach", *QUIET, "--run-dir", "b", "--json").result(60)
+    joined = start("node", "--join", begun["ticket"], "--detach", *QUIET, "--run-dir", "runs/z", "--json").result(60)
     assert begun["ticket"].encode() not in Path(f"/proc/{joined['pid']}/cmdline").read_bytes()
-    assert start("stop", "b", "--json").result(60)["result"]["outcome"] == "left"
+    which = start("stop")
+    assert which.wait() == 1
+    assert f"2 nodes run there; say which: {begun['run']}, runs/z" in which.err.read_text()
+    assert start("stop", "runs/z", "--json").result(60)["result"]["outcome"] == "left"
     assert not is_running(joined["pid"])
 
-    stopped = start("stop", "--json").result(60)  # the only one under runs/
+    stopped = start("stop", "--json").result(60)  # the only one left under runs/
     assert stopped["pid"] == pid
     assert stopped["result"]["steps"] > 0
     assert not is_running(pid)
@@ -71,15 +72,6 @@ def test_a_node_that_cannot_begin_says_why(start: Start, write_spec: WriteSpec, 
         assert len(lines) == 1, process.story()
         assert why in lines[0]
     assert not [path for path in tmp_path.rglob("node.pid") if running_pid(path.parent)]
-
-
-@pytest.mark.slow
-def test_of_several_nodes_stop_wants_to_know_which(start: Start, write_spec: WriteSpec) -> None:
-    spec = write_spec()
-    runs = [start("node", spec, "--fresh", "--detach", *QUIET, "--json").result(60)["run"] for _ in range(2)]
-    process = start("stop")
-    assert process.wait() == 1
-    assert f"2 nodes run there; say which: {runs[0]}, {runs[1]}" in process.err.read_text()
 
 
 @pytest.mark.slow

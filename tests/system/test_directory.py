@@ -1,25 +1,20 @@
-"""A stranger finds a running training in a directory, and joins it."""
+"""A stranger finds a run in a directory, and joins it."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import ENDLESS, GossipProcess, wait_until
+from processes import ENDLESS, Start, WriteSpec, wait_until
 
 from gossip.apps.directory.client import trainings
 
-Start = Callable[..., GossipProcess]
-
 
 @pytest.mark.slow
-def test_from_the_owner_to_a_stranger(
-    start: Start, start_node: Start, write_spec: Callable[..., Path], tmp_path: Path
-) -> None:
+def test_from_the_owner_to_a_stranger(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Published into a folder and to an address; shown by both; joined with nothing else; gone with the run."""
-    first = start_node(write_spec(train_samples=6_000_000), name="first")
+    first = start_node(write_spec(train_samples=300_000), name="first")
     first.wait_for("evaluated", 90.0)
     # Evaluations are spread over the run's length, so it was short. But it must not end before this test does.
     assert start("set", f"samples={ENDLESS}", "--run", first.run).wait(60.0) == 0

@@ -5,21 +5,21 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess, patient
+from processes import GossipProcess, Start, WriteSpec
 
-Start = Callable[..., GossipProcess]
 HERE = Path(__file__).parent
-CUT_WITHIN_S, FLOOD_S = 10.0, 60.0
+KINDS = ("junk", "payloads", "parts", "links")
+FLOOD_S = 300.0  # longer than a test waits; analysis/bench/flood.py measures how soon a flood is cut off
 
 
 @contextmanager
-def flood(node: GossipProcess, kind: str) -> Iterator[None]:
-    command = [sys.executable, HERE / "flooding_member.py", node.ticket(), kind, str(FLOOD_S)]
+def flood(node: GossipProcess, kind: str, source: str) -> Iterator[None]:
+    command = [sys.executable, HERE / "flooding_member.py", node.ticket(), kind, str(FLOOD_S), source]
     environment = os.environ | {"PYTHONPATH": str(HERE.parents[1])}
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
         try:
@@ -29,22 +29,19 @@ def flood(node: GossipProcess, kind: str) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["junk", "payloads", "parts", "links"])
-def test_a_member_that_floods_is_cut_off_and_training_goes_on(
-    start_node: Start, write_spec: Callable[..., Path], kind: str
-) -> None:
+def test_members_that_flood_are_cut_off_and_training_goes_on(start_node: Start, write_spec: WriteSpec) -> None:
+    """One kind of flood after the other, each with a key and a loopback address of its own."""
     node = start_node(write_spec(), name="node")
     member = start_node("--join", node.ticket(), name="member")
     member.wait_for("exchange_mixed")
-    friend = node.wait_for("link_up")["peer"]
-    with flood(node, kind):
-        came = node.wait_for("link_up", when=lambda event: event["peer"] != friend)
-        cut = node.wait_for("peer_cut_off", CUT_WITHIN_S)
-        assert cut["peer"] == came["peer"]
-        assert cut["t"] - came["t"] < patient(CUT_WITHIN_S)
-        after = node.wait_for("status", when=lambda event: event["t"] > cut["t"] + 3)
-        before = next(event for event in node.all("status") if event["t"] > cut["t"])
-        assert after["step"] > before["step"]
-        member.wait_for("exchange_mixed", when=lambda event: event["t"] > cut["t"] + 1)
-    assert f"{cut['peer']} is cut off" in node.out.read_text() + node.err.read_text()
-    assert not [event for event in node.all("link_down") if event["peer"] == friend]
+    known = {member.key()}
+    for number, kind in enumerate(KINDS):
+        with flood(node, kind, f"127.0.0.{2 + number}"):
+            flooder = node.wait_for("link_up", when=lambda event: event["peer"] not in known)["peer"]
+            cut = node.wait_for("peer_cut_off", when=lambda event: event["peer"] not in known)
+            assert cut["peer"] == flooder, kind
+            for each in (node, member):  # an exchange begins only after further steps
+                each.wait_for("exchange_mixed", when=lambda event, cut=cut: event["t"] > cut["t"] + 0.5)
+        assert f"{flooder} is cut off" in node.out.read_text() + node.err.read_text()
+        known.add(flooder)
+    assert not [event for event in node.all("link_down") if event["peer"] == member.key()]

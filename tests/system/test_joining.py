@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess
+from processes import Start, WriteSpec
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
 LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
-
-
-def key_of(node: GossipProcess) -> str:
-    return node.all("started")[0]["key"][:8]
 
 
 @pytest.mark.slow
@@ -29,12 +22,12 @@ def test_a_newcomer_outlives_the_donor_that_is_killed_while_it_gives(start_node:
         node.wait_for("training", 40.0)
         node.wait_for("status", 40.0, lambda event: event["step"] > 10 and event["members"] == 2)
     joiner = start_node("--join", second.ticket(), "--shard", 2, name="joiner")
-    first.wait_for("fragment_given", 40.0, lambda event: event["peer"] != key_of(second))
+    first.wait_for("fragment_given", 40.0, lambda event: event["peer"] != second.key())
     first.process.kill()
     received = joiner.wait_for("state_received", 40.0)
     joiner.wait_for("training")
     print(received["donors"], [event["why"] for event in joiner.all("fragment_lost")])
-    assert received["donors"].get(key_of(second), 0) >= 8, "the other had given nearly all of it before it was killed"
+    assert received["donors"].get(second.key(), 0) >= 8, "the other had given nearly all of it before it was killed"
     assert sum(received["donors"].values()) <= 64 + 2
     joiner.wait_for("status", 40.0, lambda event: event["step"] > 10)
 
@@ -42,7 +35,7 @@ def test_a_newcomer_outlives_the_donor_that_is_killed_while_it_gives(start_node:
 @pytest.mark.slow
 def test_a_donor_whose_state_is_garbage_is_distrusted(start_node: Start, write_spec: WriteSpec) -> None:
     """Its state a thousand times too large would ruin the newcomer, and through it the swarm: it is told from the
-    other's by a look at held-out samples, before it is trained on or given on."""
+    other's by evaluating it on held-out samples, before it is trained on or given on."""
     spec = write_spec(data_shards=3, train_warmup=0.0)
     honest = start_node(spec, "--shard", 0, name="honest")
     liar = start_node("--join", honest.ticket(), "--shard", 1, name="liar", prefix=LIAR)
@@ -52,7 +45,7 @@ def test_a_donor_whose_state_is_garbage_is_distrusted(start_node: Start, write_s
     distrusted = joiner.wait_for("donor_distrusted", 40.0)
     joiner.wait_for("training")
     print({name: distrusted[name] for name in ("loss", "loss_without", "loss_untrained", "fragments")})
-    assert distrusted["peer"] == key_of(liar)
-    assert list(joiner.all("state_received")[0]["donors"]) == [key_of(honest)]
+    assert distrusted["peer"] == liar.key()
+    assert list(joiner.all("state_received")[0]["donors"]) == [honest.key()]
     later = joiner.wait_for("status", 40.0, lambda event: event["step"] > 50)
     assert later["loss"] < distrusted["loss_untrained"]

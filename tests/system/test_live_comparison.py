@@ -1,4 +1,4 @@
-"""The comparison with PyTorch on slow lines: how it reads a run, and that ours can run there."""
+"""The comparison with PyTorch on slow links: how it reads a run, and that ours can run there."""
 
 from __future__ import annotations
 

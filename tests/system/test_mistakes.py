@@ -1,28 +1,24 @@
-"""Whatever a user gets wrong ends in one line that says what to do, within five seconds."""
+"""Whatever a user gets wrong ends in one line that says what to do."""
 
 from __future__ import annotations
 
 import json
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess
+from processes import GossipProcess, Start, WriteSpec
 
 from gossip.errors import SpecError
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint, parse_ticket
 from gossip.spec import load
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
-
 
 def complaint(process: GossipProcess) -> str:
     """The one line on standard error."""
-    assert process.wait(5.0) == 1, process.story()
+    assert process.wait() == 1, process.story()
     lines = process.err.read_text().splitlines()
     assert len(lines) == 1, process.story()
     assert lines[0].startswith("gossip: ")
@@ -94,11 +90,11 @@ def test_no_experiment_file_at_all(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_missing_data(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_missing_data(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path, closed_port: int) -> None:
     """No file, no network: where it looked, and where else it may lie; no run is left, a program is told too."""
     spec = write_spec(data_recipe="offline.toml")
     recipe = (Path(__file__).parents[2] / "datasets" / "mnist.toml").read_text()
-    spec.with_name("offline.toml").write_text(recipe.replace("https://", "http://127.0.0.1:9/"))
+    spec.with_name("offline.toml").write_text(recipe.replace("https://", f"http://127.0.0.1:{closed_port}/"))
     places = {"GOSSIP_DATA": str(tmp_path / "a"), "GOSSIP_CACHE": str(tmp_path / "b")}
     for process in (start_node(spec, **places), start("train", spec, "--json", **places)):
         line = complaint(process)
@@ -147,7 +143,7 @@ def test_key_files(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_tickets_that_admit_nobody(start_node: Start, write_spec: WriteSpec) -> None:
+def test_tickets_that_admit_nobody(start_node: Start, write_spec: WriteSpec, closed_port: int) -> None:
     """A typo, no ticket at all, another swarm's, an expired one, and one whose members are gone."""
     member = start_node(write_spec(), name="member")
     ticket = member.ticket()
@@ -169,9 +165,8 @@ def test_tickets_that_admit_nobody(start_node: Start, write_spec: WriteSpec) -> 
     refusal = member.wait_for("link_refused")
     assert refusal["code"] == "BAD_TICKET"
 
-    with socket.create_server(("127.0.0.1", 0)) as deaf, socket.create_server(("127.0.0.1", 0)) as nobody:
-        addresses = [f"127.0.0.1:{server.getsockname()[1]}" for server in (deaf, nobody)]
-        nobody.close()
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+        addresses = [f"127.0.0.1:{port}" for port in (deaf.getsockname()[1], closed_port)]
         lost = [mint(b"k" * 32, [(address, _key_in(ticket))], 600.0, now=time.time()).text() for address in addresses]
         joiners = [start_node("--join", text) for text in lost]
         for address, joiner in zip(addresses, joiners, strict=True):

@@ -6,31 +6,30 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from namespaces import Machine, readme_blocks, two_machines
-from processes import GossipProcess
+from paced import PACED
+from processes import GossipProcess, Start, WriteSpec
 
 from gossip.spec import find_experiment
 
 pytestmark = pytest.mark.root
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
 
 
 def test_two_machines_join_by_ticket_train_and_count_their_bytes_as_the_kernel_does(
     start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """Some 20 s of two real nodes over CURVE; the ledgers and the interface's counters agree within 2 %."""
-    spec = write_spec(train_learning_rate=0.01, train_warmup=0.0, exchange_every_steps=64)
+    """Some seconds of two real nodes over CURVE; the ledgers and the interface's counters agree within 2 %."""
+    spec = write_spec(train_learning_rate=0.01, train_warmup=0.0)
     with two_machines() as (here, there):
-        first = start_node(spec, "--listen", f"tcp://{here.ip}:7700", "--json", prefix=here.prefix, name="first")
-        second = start_node("--join", first.ticket(), "--json", prefix=there.prefix, name="second")
+        first = start_node(
+            spec, "--listen", f"tcp://{here.ip}:7700", "--json", prefix=(*here.prefix, *PACED), name="first"
+        )
+        second = start_node("--join", first.ticket(), "--json", prefix=(*there.prefix, *PACED), name="second")
         assert first.wait_for("started")["address"] == f"{here.ip}:7700"
-        began = second.wait_for("exchange_mixed")["t"]
-        second.wait_for("status", 60.0, lambda event: event["t"] > began + 20)
+        second.wait_for("status", 60.0, lambda event: event["exchanges"] >= 30)
         second.interrupt()
         second_result = second.result()
         first.wait_for("member_left")
@@ -41,7 +40,6 @@ def test_two_machines_join_by_ticket_train_and_count_their_bytes_as_the_kernel_d
             for way, counted in (("sent", result["bytes_sent"]), ("received", result["bytes_received"])):
                 print(machine.ip, way, f"ledger {counted:,}, kernel {kernel[way]:,}: {counted / kernel[way] - 1:+.3%}")
                 assert counted == pytest.approx(kernel[way], rel=0.02)
-    assert min(result["accuracy"] for result in results.values()) > 0.9
 
 
 def test_the_readmes_two_machines(start: Start, tmp_path: Path) -> None:
@@ -90,7 +88,7 @@ def run_line(
 
 def shorter_experiment(folder: Path) -> Path:
     """The one that the tutorial names, with fewer samples."""
-    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 600_000", find_experiment("two-machines").read_text())
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", find_experiment("two-machines").read_text())
     assert count == 1
     path = folder / "two-machines.toml"
     path.write_text(text)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from PIL import Image, ImageDraw
-from processes import GossipProcess
+from processes import Start
 
 pytestmark = pytest.mark.slow
 
@@ -25,14 +24,14 @@ def draw(path: Path, is_square: bool, chance: random.Random) -> Path:
     return path
 
 
-def test_a_folder_of_pictures(start: Callable[..., GossipProcess], tmp_path: Path) -> None:
+def test_a_folder_of_pictures(start: Start, tmp_path: Path) -> None:
     chance = random.Random(1)
     for number in range(200):
         is_square = number % 2 == 1
         draw(tmp_path / "shapes" / ("square" if is_square else "disc") / f"{number}.jpg", is_square, chance)
     cache = {"GOSSIP_CACHE": str(tmp_path / "cache")}
-    words = ("--nodes", 2, "--alone-steps", 0, "--json")
-    first = start("train", "shapes", *words, name="first", **cache)
+    words = ("--alone-steps", 0, "--json")
+    first = start("train", "shapes", "--nodes", 2, *words, name="first", **cache)
     result = first.result(240.0)
     assert result["accuracy_min"] > 0.9
     kept = tmp_path / "shapes.toml"
@@ -44,6 +43,6 @@ def test_a_folder_of_pictures(start: Callable[..., GossipProcess], tmp_path: Pat
         assert seen["class"] == ("square" if is_square else "disc")
 
     kept.write_text(kept.read_text().replace("samples = ", "samples = 1"))
-    again = start("train", "shapes", "--init", result["run"], *words, name="again", **cache)
+    again = start("train", "shapes", "--init", result["run"], "--nodes", 1, *words, name="again", **cache)
     assert again.result(240.0)["accuracy_min"] > 0.9
     assert "shapes.toml exists with other settings and is not used here" in again.out.read_text()

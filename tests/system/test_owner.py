@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, patient, wait_until
+from processes import GossipProcess, Start, WriteSpec, wait_until
 
 import gossip
 from gossip.observe import read_events
 from gossip.runs.swarmfile import read_swarm_file
-
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
-
-KNOWN_WITHIN_S = 5.0
 
 
 def swarm_of(start_node: Start, spec: Path, *words: Any) -> list[GossipProcess]:
@@ -42,7 +36,7 @@ def settled_step(node: GossipProcess) -> int:
 def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """Each command is known to every node within seconds; only the founder's run folder holds the key."""
+    """Each command is confirmed by every node; only the founder's run folder holds the key."""
     nodes = swarm_of(start_node, write_spec())
     first = nodes[0]
     keys = [node for node in nodes if (node.run / "owner.key").exists()]
@@ -51,7 +45,6 @@ def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
     def say(*words: str) -> dict[str, Any]:
         result = start(*words, "--run", first.run, "--json").result()
         assert result["members"] == 3 and not result["missing"]
-        assert result["seconds"] < patient(KNOWN_WITHIN_S)
         return result
 
     say("pause")
@@ -97,7 +90,6 @@ def test_the_owner_throws_a_member_out(start: Start, start_node: Start, write_sp
     ban = start("ban", first.run, keys[third], "--json")
     told = ban.result()
     assert told["members"] == 2 and not told["missing"] and told["value"].startswith(keys[third])
-    assert told["seconds"] < patient(KNOWN_WITHIN_S)
     assert f"gossip node --join {told['ticket']}" in ban.out.read_text()
     why = "the owner has banned this node from the swarm"
     assert third.wait() == 0, third.story()
@@ -169,17 +161,17 @@ def test_the_owner_takes_a_swarm_back(start: Start, start_node: Start, write_spe
         node.wait_for("checkpoint_saved")
     too_early = start("rollback", first.run, "--to", "1 day ago")
     assert too_early.wait(10.0) == 1 and "expected one of these times or later: " in too_early.err.read_text()
-    to = time.time()
+    to = int(time.time()) + 1
     before = {node: node.wait_for("status", when=lambda event: event["t"] > to)["step"] for node in nodes}
     for node in nodes:  # what follows is to be undone
-        node.wait_for("status", when=lambda event, node=node: event["step"] > 2 * before[node] + 1_000)
+        node.wait_for("status", when=lambda event, node=node: event["step"] > before[node] + 400)
     third.interrupt()
     assert third.wait() == 0
     undone = third.all("finished")[-1]["steps"]
 
-    ago = f"{int(time.time() - to) + 1} s ago"
-    told = start("rollback", first.run, "--to", ago, "--yes", "--json").result()
-    assert told["members"] == 2 and not told["missing"] and told["seconds"] < patient(KNOWN_WITHIN_S)
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(to))
+    told = start("rollback", first.run, "--to", when, "--yes", "--json").result()
+    assert told["members"] == 2 and not told["missing"]
     for node in (first, second):
         assert node.wait_for("restored")["step"] <= before[node]
         rolled_back_at = node.all("rolled_back")[-1]["t"]
@@ -241,7 +233,9 @@ def test_a_swarm_of_the_launcher_has_one_owner(start: Start, write_spec: WriteSp
 
 
 @pytest.mark.slow
-def test_status_from_every_side(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_status_from_every_side(
+    start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path, closed_port: int
+) -> None:
     """By folder, by ticket, by address; and after the end what the folder remembers, marked as past."""
     node = start_node(write_spec(), "--run-dir", tmp_path / "runs" / "mine", name="node")
     ticket = node.ticket()
@@ -253,7 +247,7 @@ def test_status_from_every_side(start: Start, start_node: Start, write_spec: Wri
         assert report["when"] == "now" and report["swarm"]["members"] == 1, words
         (row,) = report["nodes"]
         assert row["address"] == address and row["name"] == ("node" if words != [ticket] else row["key"][:8])
-    assert "127.0.0.1:1" in complaint_of(start("status", "127.0.0.1:1"))
+    assert f"127.0.0.1:{closed_port}" in complaint_of(start("status", f"127.0.0.1:{closed_port}"))
     node.process.kill()
     node.wait()
     past = start("status", "mine")

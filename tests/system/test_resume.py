@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import random
 import shutil
 import signal
 import stat
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from kill_in_swarm import kill_in_swarm
+from fork_server import ForkServer
+from kill_in_swarm import Swarm, kill_in_swarm, play_kills
 from kill_often import kill_often
 from lives import INTERVAL_S, SLACK_S
-from processes import GossipProcess, patient, wait_until
+from paced import PACED
+from processes import ENDLESS, GossipProcess, Start, WriteSpec, patient, wait_until
 
 from gossip.observe import Event
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import read_swarm_file
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
 LOCAL = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp://127.0.0.1:0"}
 
 
@@ -45,12 +46,18 @@ def kill(process: GossipProcess) -> None:
 
 
 def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """With nothing but the folder: same key, same address, higher incarnation, steps and clock that only grow."""
+    """With nothing but the folder: same key, same address, higher incarnation, steps and clock that only grow.
+
+    The folder's lock refuses a second process, and dies with the first.
+    """
     first = start_node(write_spec(**LOCAL), name="it")
     saved = wait_for_checkpoint(first)
+    second = start_node("--run-dir", first.run, name="second")
+    assert second.wait() == 1
+    assert "another process runs in this folder; stop it, or choose another --run-dir" in second.err.read_text()
     kill(first)
     before = first.all("started")[0]
-    again = start("node", "--run-dir", first.run, name="it")
+    again = start("node", "--run-dir", first.run, name="it", prefix=PACED)
     assert again.wait_for_text("resuming ").startswith(f"{again.run} at step ")
     restored, started = event_of_this_life(again, "restored"), event_of_this_life(again, "started")
     assert restored["step"] >= saved
@@ -71,7 +78,7 @@ def test_the_spec_alone_finds_the_run_again(start: Start, write_spec: WriteSpec,
     spec = write_spec(**LOCAL)
     runs = tmp_path / "runs"
     for name, words, folder in (("a", (), "test"), ("b", (), "test"), ("c", ("--fresh",), "test-2")):
-        node = start("node", spec, *words, name=name)
+        node = start("node", spec, *words, name=name, prefix=PACED)
         wait_until(lambda folder=folder: Checkpoints(runs / folder / "checkpoints").paths(), 30.0, "a checkpoint")
         node.ticket()
         node.interrupt()
@@ -81,23 +88,9 @@ def test_the_spec_alone_finds_the_run_again(start: Start, write_spec: WriteSpec,
         notes = json.loads((runs / folder / "run.json").read_text())
         notes["result"]["outcome"] = "finished"
         (runs / folder / "run.json").write_text(json.dumps(notes))
-    last = start("node", spec, name="d")
+    last = start("node", spec, name="d", prefix=PACED)
     last.ticket()
     assert (runs / "test-3").is_dir()
-
-
-@pytest.mark.slow
-def test_one_process_per_run_folder(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """The second one refuses in a sentence; the lock dies with its process, however that ends."""
-    spec = write_spec(**LOCAL)
-    first = start_node(spec, name="it")
-    wait_for_checkpoint(first)
-    second = start_node(spec, "--run-dir", first.run, name="second")
-    assert second.wait() == 1
-    assert "another process runs in this folder; stop it, or choose another --run-dir" in second.err.read_text()
-    kill(first)
-    third = start_node("--run-dir", first.run, name="third")
-    third.wait_for_text("resuming ")
 
 
 @pytest.mark.slow
@@ -139,7 +132,7 @@ def test_a_member_that_was_killed_is_the_same_member_again(
     # A joiner's checkpoint is a minute away: before it is written a kill costs the state and not the name.
     kill(second)
     first.wait_for("member_dead", when=lambda e: e["peer"] == key)
-    again = start("node", "--run-dir", second.run, name="second")
+    again = start("node", "--run-dir", second.run, name="second", prefix=PACED)
     again.wait_for("state_received", when=lambda e: e["t"] > again.began_at)
     event_of_this_life(again, "exchange_mixed")
     assert event_of_this_life(again, "started")["key"] == key
@@ -148,10 +141,10 @@ def test_a_member_that_was_killed_is_the_same_member_again(
     again.interrupt()
     again.wait()
     assert Checkpoints(again.run / "checkpoints").paths()
-    # And now the founder: it knows whom to knock at.
+    # And now the founder: it knows whom to dial.
     kill(first)
-    third = start("node", "--run-dir", second.run, name="second")
-    back = start("node", "--run-dir", first.run, name="first")
+    third = start("node", "--run-dir", second.run, name="second", prefix=PACED)
+    back = start("node", "--run-dir", first.run, name="first", prefix=PACED)
     event_of_this_life(back, "exchange_mixed")
     event_of_this_life(third, "exchange_mixed")
 
@@ -160,19 +153,27 @@ def test_a_member_that_was_killed_is_the_same_member_again(
 def test_a_rotten_checkpoint_costs_one_interval_and_two_are_no_silent_fresh_start(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
+    """What a killed process left half written is removed, or it would fill the disk in time; the user's files stay."""
     first = start_node(write_spec(**LOCAL), name="it")
     wait_until(lambda: len(first.all("checkpoint_saved")) >= 2, 30.0, "two checkpoints")
     kill(first)
     newer, older = Checkpoints(first.run / "checkpoints").paths()[:2]
     newer.write_bytes(newer.read_bytes()[:-100])
     step = read_checkpoint(older).step
-    again = start("node", "--run-dir", first.run, name="it")
+    left = [
+        first.run / name for name in (".model.safetensors.123", ".swarm.json.7", "checkpoints/checkpoint-1.damaged")
+    ]
+    users = [first.run / ".hidden", first.run / "mine.1"]
+    for path in (*left, *users):
+        path.touch()
+    again = start("node", "--run-dir", first.run, name="it", prefix=PACED)
     assert event_of_this_life(again, "restored")["step"] == step
     assert newer.name in event_of_this_life(again, "checkpoint_refused")["why"]
+    assert not any(path.exists() for path in left) and all(path.exists() for path in users)
     kill(again)
     for path in Checkpoints(first.run / "checkpoints").paths():
         path.write_bytes(b"rotten")
-    last = start("node", "--run-dir", first.run, name="it")
+    last = start("node", "--run-dir", first.run, name="it", prefix=PACED)
     assert last.wait() == 1
     assert "damaged" in last.err.read_text() and "start anew with --fresh" in last.err.read_text()
 
@@ -180,7 +181,7 @@ def test_a_rotten_checkpoint_costs_one_interval_and_two_are_no_silent_fresh_star
 @pytest.mark.slow
 def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spec: WriteSpec) -> None:
     """Files may not grow beyond 600 kB, a checkpoint needs twice that: training goes on, the model fits at the end."""
-    limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash")}
+    limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
     node = start_node(write_spec(**LOCAL), name="it", **limited)
     failed = node.wait_for("checkpoint_failed")
     assert failed["kind"] == "EFBIG"
@@ -195,6 +196,15 @@ def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spe
 
 
 @pytest.mark.slow
+def test_a_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
+    """Each life has the same key and the newest checkpoint, and finds its swarm."""
+    with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
+        found = play_kills(swarm, random.Random(11), kills=3)
+    print(found)
+    assert found["incarnation"] >= 2 and found["deaths_of_calm_nodes"] == 0
+
+
+@pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_a_node_that_is_killed_again_and_again_ends_where_a_calm_one_does(tmp_path: Path) -> None:
     """Three lives of a second or two; `python tests/system/kill_often.py --kills 200` plays many more."""
@@ -204,7 +214,7 @@ def test_a_node_that_is_killed_again_and_again_ends_where_a_calm_one_does(tmp_pa
     assert abs(found["accuracy_killed"] - found["accuracy_calm"]) < 0.005
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("founds", [True, False], ids=["founder", "joiner"])
 def test_a_member_that_is_killed_again_and_again_ends_where_its_swarm_does(tmp_path: Path, founds: bool) -> None:
     """Three lives among two others; `kill_often.py --kills 30 --others 2` plays more of them, and longer runs."""
@@ -221,6 +231,7 @@ def test_a_run_is_copied_outside_the_swarm(start: Start, start_node: Start, writ
     spec = write_spec(node_backup="copies", **LOCAL)
     node = start_node(spec, name="it")
     node.wait_for("backup_made")
+    node.wait_for("status", when=lambda e: e["step"] > 150)
     node.interrupt()
     assert node.wait() == 0
     (copy,) = (node.cwd / "copies").iterdir()
@@ -243,30 +254,11 @@ def test_a_backup_that_fails_is_said_once_and_stops_nothing(start_node: Start, w
 
 
 @pytest.mark.slow
-def test_what_a_killed_process_left_half_written_is_swept(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
-    """Whoever is killed often enough would fill the disk; files of the user's stay."""
-    first = start_node(write_spec(**LOCAL), name="it")
-    wait_until(lambda: len(first.all("checkpoint_saved")) >= 2, 30.0, "two checkpoints")
-    kill(first)
-    left = [
-        first.run / name for name in (".model.safetensors.123", ".swarm.json.7", "checkpoints/checkpoint-1.damaged")
-    ]
-    for path in [*left, first.run / ".hidden", first.run / "mine.1"]:
-        path.touch()
-    again = start("node", "--run-dir", first.run, name="it")
-    event_of_this_life(again, "restored")
-    assert not any(path.exists() for path in left)
-    assert (first.run / ".hidden").exists() and (first.run / "mine.1").exists()
-
-
-@pytest.mark.slow
 def test_a_disk_that_does_not_take_the_model_fails_the_run_with_a_result(
     start_node: Start, write_spec: WriteSpec
 ) -> None:
     """No traceback, `finished` is said, and the checkpoints are there to go on from."""
-    node = start_node(write_spec(**LOCAL), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash"))
+    node = start_node(write_spec(**LOCAL), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED))
     node.wait_for("checkpoint_failed")
     node.interrupt()
     assert node.wait() == 1
@@ -302,16 +294,17 @@ def test_who_was_away_for_long_comes_back_with_the_swarms_model(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
     """Killed, and back when much of the run has passed: no old model is mixed in, and the end is the same for all."""
-    first = start_node(write_spec(train_time="60 s", **LOCAL), name="first")
+    first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
     others = [start_node("--join", first.ticket(), "--json", name=name) for name in ("second", "third")]
     for node in others:
         node.wait_for("exchange_mixed")
     wait_until(lambda: knows_somebody(first), 20.0, "the founder noted its members")
     wait_for_checkpoint(first)
     kill(first)
-    wait_until_ahead(others[0], 0.1)
-    back = start("node", "--run-dir", first.run, "--json", name="first")
+    wait_until_ahead(others[0], 0.04)
+    back = start("node", "--run-dir", first.run, "--json", name="first", prefix=PACED)
     check_far_behind(back)
+    assert start("stop", "--run", first.run, "--json").result()["missing"] == []
     results = [node.result(90.0) for node in (back, *others)]
     assert [result["outcome"] for result in results] == 3 * ["finished"]
     accuracies = [result["accuracy"] for result in results]
@@ -323,15 +316,15 @@ def test_a_swarm_that_answers_late_is_followed_all_the_same(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
     """Its only member stands still while we come back: we go on alone, until it speaks and is far ahead."""
-    first = start_node(write_spec(train_time="300 s", **LOCAL), name="first")
+    first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("exchange_mixed")
     wait_until(lambda: knows_somebody(first), 20.0, "the founder noted its members")
     wait_for_checkpoint(first)
     kill(first)
-    wait_until_ahead(second, 0.06)
+    wait_until_ahead(second, 0.05)
     second.interrupt(signal.SIGSTOP)
-    back = start("node", "--run-dir", first.run, name="first")
+    back = start("node", "--run-dir", first.run, name="first", prefix=PACED)
     alone = event_of_this_life(back, "training")
     second.interrupt(signal.SIGCONT)
     check_far_behind(back)

@@ -8,22 +8,19 @@ import shutil
 import signal
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, is_running, patient, wait_until
+from processes import GossipProcess, Start, WriteSpec, is_running, patient, wait_until
 
 import gossip
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 from gossip.observe import read_events
 
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
-GONE_WITHIN_S = 2.0
-HUNG_WITHIN_S = 5.0  # with a backup that does not end
+# What a process must not wait for takes minutes in these tests. analysis/bench/failures.py measures how soon it ends.
+GONE_WITHIN_S = 10.0
 
 
 def check_saved(run: Path) -> None:
@@ -61,19 +58,18 @@ def never_compiled(folder: Path) -> str:
     return str(copy)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
-def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: WriteSpec, number: int) -> None:
+def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: WriteSpec) -> None:
     """In order: exit status 0, the model written, and the others hear of it at once."""
-    first = start_node(write_spec(), name="first")
+    first = start_node(write_spec(), "--json", name="first")
     second = start_node("--join", first.ticket(), "--json", name="second")
     second.wait_for("exchange_mixed")
-    assert status_after(second, number) == 0
-    assert json.loads(second.out.read_text().splitlines()[-1])["why"] == f"stopped by {signal.Signals(number).name}"
-    check_saved(second.run)
-    first.wait_for("member_left", 2.0)
+    assert status_after(second, signal.SIGINT) == 0
+    first.wait_for("member_left")
     assert not first.all("member_dead")
-    assert status_after(first, number) == 0
-    check_saved(first.run)
+    assert status_after(first, signal.SIGTERM) == 0
+    for node, name in ((first, "SIGTERM"), (second, "SIGINT")):
+        assert node.json()["why"] == f"stopped by {name}"
+        check_saved(node.run)
 
 
 @pytest.mark.slow
@@ -81,9 +77,9 @@ def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """While kernels compile, while Numba is imported: no traceback, no wait."""
-    compiling = start_node(write_spec(), name="compiling", PYTHONPATH=never_compiled(tmp_path))
+    compiling = start_node(write_spec(), name="compiling", prefix=(), PYTHONPATH=never_compiled(tmp_path))
     compiling.wait_for("started")
-    importing = start_node(write_spec(), name="importing")
+    importing = start_node(write_spec(), name="importing", prefix=(), forks=None)
     maps = Path(f"/proc/{importing.process.pid}/maps")
     wait_until(lambda: "llvmlite" in maps.read_text(), 10.0, "the compiler is being imported")
     for process in (compiling, importing):
@@ -94,7 +90,7 @@ def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
 
 @pytest.mark.slow
 def test_a_joining_node_ends_at_once(start_node: Start) -> None:
-    """Whoever it knocks at does not answer; nobody has to wait for that to be given up."""
+    """The member that it dials does not answer; nobody has to wait for that to be given up."""
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         deaf.settimeout(patient(10.0))
         seed = (f"127.0.0.1:{deaf.getsockname()[1]}", KeyPair.new().public)
@@ -105,21 +101,11 @@ def test_a_joining_node_ends_at_once(start_node: Start) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_stopped_twice_ends_at_once(start_node: Start, write_spec: WriteSpec) -> None:
-    """The first signal lets it finish its step and save; whoever is in a hurry asks again."""
-    node = start_node(write_spec(model_preset="lenet", train_batch=8192), name="slow")  # a step takes seconds
-    node.wait_for("training")
-    node.interrupt()
-    node.interrupt()
-    assert node.wait(GONE_WITHIN_S) in (0, 130)
-
-
-@pytest.mark.slow
-def test_a_step_that_takes_seconds_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
+def test_a_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
     """The step in hand is not waited for."""
-    wide = ["conv 64 5x5 same", "relu", "conv 64 5x5 same", "relu", "dense classes"]
-    node = start_node(write_spec(model_preset="", model_layers=wide, train_batch=4096), name="slow")
-    node.wait_for("training")
+    node = start_node(write_spec(), name="slow", PACED_STEP_S="300")
+    began = node.wait_for("training")["t"]
+    node.wait_for("status", when=lambda event: event["t"] > began + 0.5)
     assert status_after(node, signal.SIGINT) == 0
 
 
@@ -136,35 +122,25 @@ def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_
     check_saved(second.run)
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_swarm_in_order(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Everybody saves; what they have is added up; nothing is left running."""
-    launcher = start("train", write_spec(), "--nodes", 2, "--json")
+    """Everybody saves; what they have is added up; nothing is left running.
+
+    [node] holds for every node, so each makes a backup. No command line shows a ticket.
+    """
+    launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
     pids = nodes_of(launcher, 2)
-    began = time.monotonic()
+    lines = [Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0") for pid in pids]
+    assert [line[line.index(b"--join") + 1] for line in lines if b"--join" in line] == [b"-"]
+    wait_until(lambda: len(list((tmp_path / "copies").glob("*/run.json"))) == 2, 30.0, "two copies")
     launcher.interrupt()
-    result = launcher.result(GONE_WITHIN_S + 3.0)  # the time to write, and the mean model's accuracy
-    assert time.monotonic() - began < patient(GONE_WITHIN_S + 3.0)
+    result = launcher.result()
     assert [node["end"] for node in result["nodes"]] == ["left", "left"]
     assert not any(map(is_running, pids))
     run = tmp_path / "runs" / "test"
     assert {"model.safetensors", "run.json", "accuracy.svg"} <= {path.name for path in run.iterdir()}
     for name in ("n0", "n1"):
         check_saved(run / "nodes" / name)
-
-
-@pytest.mark.slow
-def test_all_nodes_of_a_swarm_are_copied_outside_and_hide_their_ticket(
-    start: Start, write_spec: WriteSpec, tmp_path: Path
-) -> None:
-    """[node] is every node's, not the first one's alone; on no command line is there a ticket."""
-    spec = write_spec(node_backup="copies", node_checkpoint_every_s=1)
-    launcher = start("train", spec, "--nodes", 2, "--json")
-    pids = nodes_of(launcher, 2)
-    lines = [Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0") for pid in pids]
-    assert [line[line.index(b"--join") + 1] for line in lines if b"--join" in line] == [b"-"]
-    wait_until(lambda: len(list((launcher.cwd / "copies").glob("*/run.json"))) == 2, 30.0, "two copies")
-    launcher.interrupt()
-    assert [node["end"] for node in launcher.result(20.0)["nodes"]] == ["left", "left"]
 
 
 def hanging_backup(pipe: Path) -> dict[str, Any]:
@@ -175,12 +151,12 @@ def hanging_backup(pipe: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Five seconds and one sentence; what the run has itself is saved by then."""
+    """A few seconds and one sentence; what the run has itself is saved by then."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
         node.interrupt()
-        assert node.wait(HUNG_WITHIN_S) == 0
+        assert node.wait(GONE_WITHIN_S) == 0
         held.read()  # to its end: whatever the command has started is gone with it
     check_saved(node.run)
     assert node.out.read_text().count("the last backup was not finished") == 1
@@ -215,12 +191,12 @@ def test_a_run_that_is_over_can_be_told_not_to_wait_for_its_backup(
     start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """It has ten minutes for that, and somebody who wants the terminal back has not."""
-    node = start_node(write_spec(train_samples=20_000, **hanging_backup(tmp_path / "pipe")), name="it")
+    node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
         assert node.wait_for("finished")["outcome"] == "finished"
         node.interrupt()
-        assert node.wait(HUNG_WITHIN_S) == 0
+        assert node.wait(GONE_WITHIN_S) == 0
         held.read()
     assert node.out.read_text().count("the last backup was not finished") == 1
 
@@ -237,17 +213,6 @@ def test_ctrl_c_twice_ends_a_swarm_and_its_backups(start: Start, write_spec: Wri
         launcher.interrupt()
         assert launcher.wait(GONE_WITHIN_S) in (0, 130)
         held.read()
-    assert not any(map(is_running, pids))
-
-
-@pytest.mark.slow
-def test_ctrl_c_twice_ends_a_swarm_at_once(start: Start, write_spec: WriteSpec) -> None:
-    launcher = start("train", write_spec(model_preset="lenet", train_batch=4096), "--nodes", 2)
-    pids = nodes_of(launcher, 2)
-    launcher.interrupt()
-    launcher.wait_for_text("stopping")
-    launcher.interrupt()
-    assert launcher.wait(GONE_WITHIN_S) in (0, 130)
     assert not any(map(is_running, pids))
     assert "Traceback" not in launcher.err.read_text()
 
@@ -278,9 +243,9 @@ def test_a_launcher_that_measures_shards_alone_ends_where_it_stands(
 @pytest.mark.slow
 def test_nodes_do_not_outlive_a_launcher_that_was_killed(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """SIGKILL leaves it no time to tell them; the end of their standard input does. They save before they go."""
-    launcher = start("train", write_spec(), "--nodes", 3)
-    pids = nodes_of(launcher, 3)
+    launcher = start("train", write_spec(), "--nodes", 2)
+    pids = nodes_of(launcher, 2)
     launcher.process.kill()
-    wait_until(lambda: not any(map(is_running, pids)), GONE_WITHIN_S + 2.0, "the nodes are gone")
-    for name in ("n0", "n1", "n2"):
+    wait_until(lambda: not any(map(is_running, pids)), GONE_WITHIN_S, "the nodes are gone")
+    for name in ("n0", "n1"):
         check_saved(tmp_path / "runs" / "test" / "nodes" / name)

@@ -5,15 +5,10 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
-from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import zmq
-from processes import GossipProcess
-
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
+from processes import Start, WriteSpec
 
 HTTP = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 # ZMTP 3.1 greeting, NULL mechanism: a plain ZeroMQ peer, then a command frame that lies about its length.
@@ -21,7 +16,7 @@ GREETING = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x01" + b"NULL".ljust(20, b"\0")
 LYING_FRAME = b"\x06" + (2**62).to_bytes(8, "big") + b"\x05READY"
 
 
-def knock(port: int, data: bytes) -> None:
+def send_raw(port: int, data: bytes) -> None:
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=2) as link:
         link.sendall(data)
         link.shutdown(socket.SHUT_WR)
@@ -37,7 +32,7 @@ def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec
     rng = random.Random(7)
     messages = [HTTP, GREETING, GREETING + LYING_FRAME, b"\xff" * 64, b"", *(rng.randbytes(n) for n in (1, 64, 4096))]
     for message in messages:
-        knock(port, message)
+        send_raw(port, message)
     with zmq.Context() as context, context.socket(zmq.DEALER) as plain:  # no CURVE at all
         plain.linger = 0
         plain.connect(f"tcp://127.0.0.1:{port}")

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
-from processes import GossipProcess, is_running, spec_text, wait_until
+from processes import GossipProcess, Start, is_running, spec_text, wait_until
 
 from gossip.spec import load
 
-Start = Callable[..., GossipProcess]
 RATES = "train.learning_rate=0.01,0.03,0.1,0.2,0.3,0.4"
-SAMPLES = ("--samples", "60000")
+SAMPLES = ("--samples", "30000")
 
 
 def sweep(start: Start, tmp_path: Path, *words: str, name: str = "sweep", **changes: Any) -> GossipProcess:
@@ -26,7 +24,7 @@ def sweep(start: Start, tmp_path: Path, *words: str, name: str = "sweep", **chan
 
 def ended(process: GossipProcess, status: int = 0) -> dict[str, Any]:
     """Its table, as JSON."""
-    assert process.process.wait(90) == status, process.story()
+    assert process.wait(90) == status, process.story()
     lines = [line for line in process.out.read_text().splitlines() if line.startswith('{"folder"')]
     return json.loads(lines[-1])
 
@@ -50,11 +48,11 @@ def test_a_sweep_finds_the_better_rate_and_a_diverging_one_is_a_row(start: Start
     assert "not finite after" in told["rows"][2]["why"]
     assert told["training_samples"] == 2160 and told["validation_samples"] == 1200
     promoted = start("sweep", "promote", "kept", "best.toml", name="promote")
-    assert promoted.process.wait(30) == 0, promoted.story()
+    assert promoted.wait(30) == 0, promoted.story()
     best = load(tmp_path / "best.toml")
     assert best.train.learning_rate == 0.05 and best.data.sample == ""
     twice = start("sweep", "promote", "kept", "best.toml", name="twice")
-    assert twice.process.wait(30) == 1 and "exists already" in twice.err.read_text()
+    assert twice.wait(30) == 1 and "exists already" in twice.err.read_text()
 
 
 @pytest.mark.slow
@@ -84,7 +82,7 @@ def test_a_worker_that_breaks_says_why(start: Start) -> None:
     assert worker.process.stdin is not None
     worker.process.stdin.write(b"{}\n")
     worker.process.stdin.flush()
-    assert worker.process.wait(30) == 1
+    assert worker.wait(30) == 1
     assert worker.err.read_text().splitlines()[-1] == "KeyError: 'base'"
 
 
@@ -119,12 +117,25 @@ def test_hopeless_trials_are_given_up_and_the_table_says_why(start: Start, tmp_p
     told = ended(sweep(start, tmp_path, "--grid", rates, "--jobs", "1", "--stop-early", *SAMPLES))
     rows = {row["number"]: row for row in told["rows"]}
     assert rows[6]["state"] == "stopped" and "where the median of 5 was" in rows[6]["why"]
-    assert rows[6]["samples"] < 30_000 and told["rows"][0]["state"] == "finished"
+    assert rows[6]["samples"] < 15_000 and told["rows"][0]["state"] == "finished"
     assert "trial 6 stopped: " in (tmp_path / "sweep.out").read_text()
 
 
 @pytest.mark.slow
 def test_seeds_share_a_row(start: Start, tmp_path: Path) -> None:
-    told = ended(sweep(start, tmp_path, "--grid", "train.learning_rate=0.05,0.1", "--seeds", "2", "--samples", "6000"))
+    told = ended(
+        sweep(
+            start,
+            tmp_path,
+            "--grid",
+            "train.learning_rate=0.05,0.1",
+            "--seeds",
+            "2",
+            "--jobs",
+            "1",
+            "--samples",
+            "6000",
+        )
+    )
     assert [row["seeds"] for row in told["rows"]] == [2, 2] and told["rows"][0]["spread"] > 0
     assert len(records(tmp_path)) == 4

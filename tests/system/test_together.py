@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from own_pictures import draw
-from processes import GossipProcess
+from processes import Start
 
 pytestmark = pytest.mark.slow
-
-Start = Callable[..., GossipProcess]
 
 
 def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
@@ -22,7 +19,7 @@ def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path
         tmp_path / "two", {"green": 20, "blue": 40, "grey": 5}, {"green": "Greens", "blue": "BLUE", "grey": "brown"}, 2
     )
     (draw(tmp_path / "three", {"grey": 40}, seed=3) / "grey").rename(tmp_path / "greys")
-    founder = start_node("one", "--classes", "blue,grey", "--time", "40 s", "--json", name="first", **env)
+    founder = start_node("one", "--classes", "blue,grey", "--time", "120 s", "--json", name="first", **env)
     founder.wait_for_text("training begins as soon as somebody joins")
     joined = [
         start_node("--join", founder.ticket(), folder, "--share", "5%", "--json", name=folder, **env)
@@ -30,7 +27,10 @@ def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path
     ]
     joined[1].wait_for("state_received", 60.0)
     helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)  # trains on what these two share
-    results = [node.result(150.0) for node in (founder, *joined, helper)]
+    for node in (founder, *joined, helper):
+        node.wait_for("status", 60.0, lambda event: event["step"] > 100 and event["members"] == 4)
+    assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
+    results = [node.result(60.0) for node in (founder, *joined, helper)]
     assert "left out, since the swarm does not have their class: 5 (brown)" in joined[0].out.read_text()
     for result in results:
         assert result["outcome"] == "finished"
@@ -49,7 +49,7 @@ def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
     second = [f"{label};{number};{int(b) + 20 * (label == 'ill')},0;{a}" for number, (a, b, label) in enumerate(rows)]
     (tmp_path / "one.csv").write_text("\n".join(["age,pressure,state", *first]))
     (tmp_path / "two.csv").write_text("\n".join(["State;shoe size;Pressure;Age", *second]))
-    founder = start_node("one.csv", "--label", "state", "--time", "8 s", "--json", name="first", **env)
+    founder = start_node("one.csv", "--label", "state", "--time", "4 s", "--json", name="first", **env)
     member = start_node("--join", founder.ticket(), "two.csv", "--json", name="second", **env)
     results = [node.result(100.0) for node in (founder, member)]
     assert all(result["accuracy"] == 1.0 for result in results)

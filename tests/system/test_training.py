@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, draw_digit
+from processes import Start, WriteSpec, draw_digit
 
 EXPERIMENTS = Path(__file__).parents[2] / "deploy" / "experiments"
-Start = Callable[..., GossipProcess]
-WriteSpec = Callable[..., Path]
 
 RESULT_KEYS = {
     "accuracy_mean",
@@ -62,7 +60,7 @@ def check_shape(result: dict[str, Any]) -> None:
 
 @pytest.mark.slow
 def test_a_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Start, write_spec: WriteSpec) -> None:
-    """A newcomer is told of the dead too, and says so to its person; the second node's ticket is as good a door."""
+    """A newcomer is told of the dead too, and says so; the second node's ticket works as well as the first's."""
     first = start_node(write_spec(), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("training")
@@ -100,7 +98,7 @@ def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_a
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """A swarm of one is a swarm."""
-    node = start_node(write_spec(train_samples=100_000), "--json")
+    node = start_node(write_spec(train_samples=100_000), "--json", prefix=(), forks=None)
     result = node.result(30)
     assert result["why"].startswith("the run is over: ")
     evaluated = start("eval", node.run, "--json").result()
@@ -114,6 +112,18 @@ def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_a
 
 
 @pytest.mark.slow
+def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
+    """The README's first experiment, with a tenth of its samples."""
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 400_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
+    assert count == 1
+    (tmp_path / "short.toml").write_text(text)
+    result = start("train", "short.toml", "--nodes", 4, "--alone-steps", 200, "--json", GOSSIP_DATA=mnist).result(115)
+    print({key: result[key] for key in ("accuracy_min", "accuracy_alone_max")})
+    assert result["accuracy_min"] >= 0.85
+    assert result["accuracy_alone_max"] <= 0.35
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(("experiment", "accuracy_least"), [("mnist-mlp", 0.96), ("mnist-lenet", 0.987)])
 def test_mnist_as_promised(start: Start, mnist: str, experiment: str, accuracy_least: float) -> None:
     """The README's two experiments, word for word."""

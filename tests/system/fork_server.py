@@ -1,0 +1,159 @@
+"""Starts `gossip` commands as forks of a process that has imported the package and loaded the kernels.
+
+A new interpreter needs more than a CPU second for that, which is more than most nodes need for the rest of a test. A
+fork is a process like any other: it has its own id, group, folder, environment and streams, takes signals, and ends
+through the interpreter's usual exit. Only what is decided at import is shared, and /proc shows this file as its
+command. The processes that a command starts itself are new interpreters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from pathlib import Path
+from typing import IO, Any
+
+REQUEST_BYTES_MAX = 1 << 20
+IN_NAMESPACE = ["ip", "netns", "exec"]
+
+
+class Fork:
+    """A process that the server has started, with the part of `subprocess.Popen` that tests use."""
+
+    def __init__(self, stdin: IO[bytes], report: IO[bytes]) -> None:
+        """report: unbuffered; gives a line with the process id, and one with the exit status once there is one."""
+        self.stdin, self._report = stdin, report
+        self.pid = int(report.readline())
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.returncode is None:
+            if not select.select([self._report], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
+            with self._report:
+                self.returncode = int(self._report.readline())
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class ForkServer:
+    """The tests' side of the server. It is ready when the constructor returns, and has compiled the kernels by then."""
+
+    def __init__(self, env: Mapping[str, str]) -> None:
+        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command = [sys.executable, __file__, str(theirs.fileno())]
+            self._server = subprocess.Popen(
+                command, stdin=subprocess.PIPE, pass_fds=[theirs.fileno()], env=env, process_group=0
+            )
+        assert self._socket.recv(16) == b"ready", "the fork server has failed to start"
+
+    def can_start(self, command: list[str], env: Mapping[str, str]) -> bool:
+        """Does it run our Python, here or in a network namespace? env: further variables; some need a new Python."""
+        program = command[4] if command[:3] == IN_NAMESPACE else command[0]
+        return program == sys.executable and not any(name.startswith("PYTHON") for name in env)
+
+    def start(self, command: list[str], cwd: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str]) -> Fork:
+        """command: [ip netns exec NAME] PYTHON (-m MODULE | SCRIPT) ... Its standard input is a pipe."""
+        (their_stdin, stdin), (report, their_report) = os.pipe(), os.pipe()
+        request = json.dumps({"command": command, "cwd": str(cwd), "env": dict(env)}).encode()
+        socket.send_fds(self._socket, [request], [their_stdin, out.fileno(), err.fileno(), their_report])
+        os.close(their_stdin)
+        os.close(their_report)
+        return Fork(os.fdopen(stdin, "wb"), os.fdopen(report, "rb", buffering=0))
+
+    def close(self) -> None:
+        self._socket.close()
+        self._server.communicate()
+
+
+def _preload() -> None:
+    import gossip.cli
+    import gossip.live.node  # noqa: F401
+    from gossip.training.warmup import warm_up
+
+    warm_up()
+    assert threading.active_count() == 1, "a fork would lose the other threads"
+    gc.freeze()  # or each fork's collector would copy all pages
+
+
+def _serve(requests: socket.socket) -> dict[str, Any]:
+    """Returns only in a fork, with its request. The server itself exits when the tests close the socket."""
+    requests.send(b"ready")
+    while True:
+        request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        if not request:
+            os._exit(0)
+        if os.fork() == 0:
+            requests.close()
+            _fork_and_report(*descriptors)
+            return json.loads(request)
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+
+def _fork_and_report(stdin: int, out: int, err: int, report: int) -> None:
+    """Returns in the child. The parent stays to report its exit status, which only a parent can learn."""
+    if pid := os.fork():
+        with contextlib.suppress(BrokenPipeError):
+            os.write(report, b"%d\n" % pid)
+            os.write(report, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        os._exit(0)
+    os.setpgid(0, 0)
+    os.close(report)
+    for number, descriptor in enumerate((stdin, out, err)):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+
+
+def _enter(namespace: str) -> None:
+    with Path("/run/netns", namespace).open() as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {namespace}")
+
+
+def _run(command: list[str], cwd: str, env: dict[str, str]) -> None:
+    if command[:3] == IN_NAMESPACE:
+        _enter(command[3])
+        command = command[4:]
+    words = command[1:]
+    os.chdir(cwd)
+    os.environ.clear()
+    os.environ.update(env)
+    if words[0] == "-m":
+        sys.argv = words[1:]
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = words
+        runpy.run_path(words[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    _preload()
+    _run(**_serve(socket.socket(fileno=int(sys.argv[1]))))
