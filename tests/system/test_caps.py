@@ -13,15 +13,13 @@ from processes import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RATE = 125_000  # 1 mbit/s
-AUTO = {"exchange_every_steps": "auto", "exchange_blocks": "auto", "train_learning_rate": 0.01, "train_warmup": 0.0}
-# Without a cap, steps of this length lead to many times RATE.
-QUICK = {"PACED_STEP_S": "0.003"}
+GREEDY = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges a second of 18 kB each: seven times RATE
 
 
 def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_spec: WriteSpec) -> None:
     """Somebody promised a household 1 mbit/s: at most 105 % of it, framing and heartbeats included."""
     with two_machines() as both:
-        nodes = start_on(both, start_node, write_spec(**AUTO), "--upload", "1 mbit/s", **QUICK)
+        nodes = start_on(both, start_node, write_spec(**GREEDY), "--upload", "1 mbit/s")
         for node in nodes:
             node.wait_for("exchange_mixed", 60)
         began, before = time.monotonic(), [machine.tcp_bytes()["sent"] for machine in both]
@@ -30,7 +28,7 @@ def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05
-    assert min(shares) >= 0.25, "the nodes hardly exchanged, so the cap was not put to the test"
+    assert min(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
 def test_nodes_exchange_over_slow_links_and_nobody_is_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
@@ -38,7 +36,7 @@ def test_nodes_exchange_over_slow_links_and_nobody_is_taken_for_dead(start_node:
     with machines(2) as both:
         for machine in both:
             machine.slow_down("1mbit")
-        nodes = start_on(both, start_node, write_spec(**AUTO), **QUICK)
+        nodes = start_on(both, start_node, write_spec(**GREEDY))
         for node in nodes:
             node.wait_for("status", 60, lambda event: event["bytes_sent"] > 6 * RATE and event["exchanges"] > 5)
         assert not [event for node in nodes for event in node.all("member_dead")]

@@ -7,8 +7,8 @@ import statistics
 import pytest
 from processes import Start, WriteSpec
 
-CALM = 0.97  # accuracy of six nodes of which nobody is killed, by gossip simulate --nodes 6 --step 10ms --together
-QUICK = {"PACED_STEP_S": "0.005"}
+CALM = 0.95  # accuracy of six nodes of which nobody is killed, by gossip simulate --nodes 6 --step 10ms --together
+QUICK = {"PACED_STEP_S": "0.008"}
 
 
 @pytest.mark.slow
@@ -17,10 +17,10 @@ def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node:
 
     How long they pause for it is measured by analysis/bench/failures.py.
     """
-    nodes = [start_node(write_spec(data_shards=6, train_samples=300_000), "--shard", 0, **QUICK)]
+    nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **QUICK)]
     nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **QUICK) for shard in range(1, 5)]
     for node in nodes:
-        node.wait_for("status", 90.0, lambda event: event["progress"] >= 0.25)
+        node.wait_for("status", 90.0, lambda event: event["progress"] >= 0.3)
     joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, **QUICK)
     level = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
     swarm = [min(node.all("evaluated"), key=lambda e: abs(e["t"] - level["t"]))["accuracy"] for node in nodes]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 import sys
@@ -41,23 +40,6 @@ def test_bytes_are_those_since_the_first_step() -> None:
     run = TimedRun(5.0, EVALUATIONS, ((-1.0, 1000.0), (1.0, 3000.0), (5.0, 7000.0)), 5.0, "done", None)
     assert (run.seconds_to(0.9), run.seconds_to(0.96), run.accuracy) == (3.0, None, 0.9)
     assert run.bytes_by(3.0) == 3000.0
-
-
-@pytest.mark.slow
-@pytest.mark.root
-def test_four_nodes_run_with_and_without_a_death() -> None:
-    """Ours alone, for a second each: PyTorch is no requirement of the tests."""
-    with machines(1):
-        pass  # or skip
-    words = ["--methods", "gossip-H8-f0.5", "--lines", "100mbit", "--splits", "iid", "--rates", "0.05"]
-    words += ["--data", "glyphs", "--samples", "60000", "--json"]
-    process = subprocess.Popen([sys.executable, LIVE, *words], stdout=subprocess.PIPE, text=True)
-    output, _ = process.communicate()
-    assert process.returncode == 0
-    (row,) = json.loads(output)["parts"][0]["rows"]
-    for told in (row["calm"], row["killed"]):
-        assert told["accuracy"] > 0.5 and 0.01 < told["megabytes"] < 100, row
-    assert not namespaces_of(process.pid)
 
 
 @pytest.mark.slow

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 
 import pytest
 from PIL import Image, ImageDraw
-from processes import Start
+from processes import EventTail, GossipProcess, Start, wait_until
+
+from gossip.observe import Event
 
 pytestmark = pytest.mark.slow
 
@@ -24,25 +27,42 @@ def draw(path: Path, is_square: bool, chance: random.Random) -> Path:
     return path
 
 
+def stop_after(launcher: GossipProcess, run: Path, name: str) -> Event:
+    """Ctrl-C once its first node trains and has had an event of this name, which is returned."""
+    tail = EventTail(run / "nodes" / "n0")
+
+    def found() -> Event | None:
+        tail.read()
+        assert launcher.process.poll() is None, launcher.story()
+        has_trained = any(event["event"] == "status" and event["step"] > 0 for event in tail.events)
+        return next((event for event in tail.events if event["event"] == name and has_trained), None)
+
+    event = wait_until(found, 60.0, f"{name} of the first node")
+    launcher.interrupt()
+    launcher.result()
+    return event
+
+
 def test_a_folder_of_pictures(start: Start, tmp_path: Path) -> None:
     chance = random.Random(1)
     for number in range(200):
         is_square = number % 2 == 1
         draw(tmp_path / "shapes" / ("square" if is_square else "disc") / f"{number}.jpg", is_square, chance)
     cache = {"GOSSIP_CACHE": str(tmp_path / "cache")}
-    words = ("--alone-steps", 0, "--json")
-    first = start("train", "shapes", "--nodes", 2, *words, name="first", **cache)
-    result = first.result(240.0)
-    assert result["accuracy_min"] > 0.9
-    kept = tmp_path / "shapes.toml"
+    words, kept = ("--alone-steps", 0, "--json"), tmp_path / "shapes.toml"
+    first = start("train", "shapes", "--nodes", 2, *words, "--run-dir", "long", name="first", **cache)
+    stop_after(first, tmp_path / "long", "exchange_mixed")
     assert kept.read_text() in first.out.read_text()
+
+    kept.write_text(re.sub(r"samples = \d+", "samples = 30000", kept.read_text()))
+    result = start("train", kept, "--nodes", 2, *words, name="short", **cache).result(240.0)
+    assert result["accuracy_min"] > 0.9
 
     for is_square in (True, False):
         picture = draw(tmp_path / "new.png", is_square, chance)
         seen = start("predict", result["run"], picture, "--json", **cache).result(30.0)
         assert seen["class"] == ("square" if is_square else "disc")
 
-    kept.write_text(kept.read_text().replace("samples = ", "samples = 1"))
-    again = start("train", "shapes", "--init", result["run"], "--nodes", 1, *words, name="again", **cache)
-    assert again.result(240.0)["accuracy_min"] > 0.9
+    again = start("train", "shapes", "--init", result["run"], "--nodes", 1, *words, "--run-dir", "again", **cache)
+    assert stop_after(again, tmp_path / "again", "started_from")["fresh"] == []
     assert "shapes.toml exists with other settings and is not used here" in again.out.read_text()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -126,15 +127,19 @@ def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_
 def test_ctrl_c_ends_a_swarm_in_order(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Everybody saves; what they have is added up; nothing is left running.
 
-    [node] holds for every node, so each makes a backup. No command line shows a ticket.
+    [node] holds for every node, so each makes a backup. No command line shows a ticket. Without a terminal,
+    progress is printed as plain lines.
     """
     launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
     pids = nodes_of(launcher, 2)
     lines = [Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0") for pid in pids]
     assert [line[line.index(b"--join") + 1] for line in lines if b"--join" in line] == [b"-"]
     wait_until(lambda: len(list((tmp_path / "copies").glob("*/run.json"))) == 2, 30.0, "two copies")
+    progress = re.compile(r"(?m)^ *\d+%  \d nodes? training  worst accuracy .* samples/s")
+    wait_until(lambda: progress.search(launcher.out.read_text()), 30.0, "a line of progress")
     launcher.interrupt()
     result = launcher.result()
+    assert not {*b"\x1b\r"} & {*launcher.out.read_bytes()} and not launcher.err.read_text()
     assert [node["end"] for node in result["nodes"]] == ["left", "left"]
     assert not any(map(is_running, pids))
     run = tmp_path / "runs" / "test"

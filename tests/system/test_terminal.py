@@ -1,4 +1,4 @@
-"""What a person sees: a table that fits the terminal, plain lines where there is none."""
+"""What a person sees: a table that fits the terminal, and a cursor that comes back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import termios
 from pathlib import Path
 
 import pytest
-from processes import GOSSIP, ONE_THREAD, Start, WriteSpec, wait_until
+from processes import GOSSIP, ONE_THREAD, WriteSpec, wait_until
 
 from gossip.observe import read_events
 
@@ -71,7 +71,7 @@ def rows(screen: str) -> list[str]:
 
 @pytest.mark.slow
 def test_a_swarm_on_a_terminal_is_a_table_that_fits(write_spec: WriteSpec, tmp_path: Path) -> None:
-    spec = write_spec(train_samples=300_000)
+    spec = write_spec(train_samples=150_000)
     screen, status = screen_of(["train", str(spec), "--nodes", "2", "--alone-steps", "50", "--json"], tmp_path)
     assert status == 0, screen
     assert "\x1b[?25l" in screen, "the table was never drawn"
@@ -110,17 +110,6 @@ def test_a_node_stopped_on_a_terminal_gives_the_cursor_back(write_spec: WriteSpe
     assert status == 0, screen
     assert screen.rindex("\x1b[?25h") > screen.rindex("\x1b[?25l")
     assert "leaving: stopped by SIGINT" in screen
-
-
-@pytest.mark.slow
-def test_without_a_terminal_there_are_plain_lines(start: Start, write_spec: WriteSpec) -> None:
-    swarm = start("train", write_spec(train_samples=300_000), "--nodes", 2, "--alone-steps", 0)
-    assert swarm.wait(60) == 0, swarm.story()
-    text = swarm.out.read_text()
-    assert "\x1b" not in text
-    assert "\r" not in text
-    assert re.search(r"^ *\d+%  \d nodes? training  worst accuracy .* samples/s", text, re.M), text
-    assert not swarm.err.read_text()
 
 
 @pytest.mark.slow
