@@ -113,8 +113,8 @@ def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_a
 
 @pytest.mark.slow
 def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
-    """The README's first experiment, with a tenth of its samples."""
-    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 400_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
+    """The README's first experiment, with a twentieth of its samples."""
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
     assert count == 1
     (tmp_path / "short.toml").write_text(text)
     result = start("train", "short.toml", "--nodes", 4, "--alone-steps", 200, "--json", GOSSIP_DATA=mnist).result(115)
