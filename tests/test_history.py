@@ -58,7 +58,7 @@ def seen(folder: Path, figure: str, *events: Event) -> dict[str, Any]:
         "status": report_past(run)["nodes"][0][figure],
         "board": OpenRuns().refresh(run.path)["nodes"][0][figure],
         "list": Listing(run.path.parent).rows()[0].get(figure),
-        "deployment": NodeFolder(run.path.parent).look().get(figure),
+        "deployment": NodeFolder(run.path.parent).status().get(figure),
     }
 
 
@@ -147,7 +147,7 @@ def test_a_full_log_that_was_just_replaced_hides_nothing(tmp_path: Path) -> None
     run.events.write_text(json.dumps(event(1, "started")) + "\n")
     row = Listing(run.path.parent).rows()[0]
     assert (row["loss"], row["progress"]) == (0.5, 0.5)
-    assert NodeFolder(run.path.parent).look()["step"] == report_past(run)["nodes"][0]["step"] == 20
+    assert NodeFolder(run.path.parent).status()["step"] == report_past(run)["nodes"][0]["step"] == 20
 
 
 def test_the_owners_command_outlasts_a_long_log(tmp_path: Path) -> None:
