@@ -51,7 +51,7 @@ class LocalNode(NodeHistory):
     folder: Path
     is_ready: bool = False  # it has a model, and waits for the others
 
-    def last_words(self) -> str:
+    def last_error(self) -> str:
         """The last line that the process wrote to standard error, or how it ended."""
         return (last_lines(self.folder / "stderr.log") or [f"exit status {self.process.returncode}"])[-1]
 
@@ -186,7 +186,7 @@ class Launcher:
         while not self.ticket and not self.was_stopped:
             self._read(1.0)
             if not self._running() and not self.was_stopped:
-                raise GossipError(f"the first node could not start: {self.children['n0'].last_words()}")
+                raise GossipError(f"the first node could not start: {self.children['n0'].last_error()}")
         deadline = time.monotonic() + READY_WITHIN_S
         for _ in range(self.nodes - 1):
             while self._are_enough_starting() and not self.was_stopped and time.monotonic() < deadline:
@@ -317,7 +317,7 @@ class Launcher:
         if self.was_stopped:
             child.end = "left"
             return
-        child.end, words = "failed", child.last_words()
+        child.end, words = "failed", child.last_error()
         if child.joined_at is None and any(other.end == "finished" for other in self.children.values()):
             words += " (the run was over by then: too few samples for so many nodes?)"  # no member was left to join
         self._record({"t": round(time.time(), 4), "node": child.name, "event": "failed", "why": words})

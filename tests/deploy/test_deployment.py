@@ -40,8 +40,8 @@ def test_the_owner_of_a_swarm_is_who_deploys_it(tmp_path: Path) -> None:
     assert not [name for name, text in state.experiment_files().items() if secret in text]
 
 
-def test_an_experiment_that_names_its_owner_keeps_him(tmp_path: Path) -> None:
-    """His key may lie in a drawer."""
+def test_an_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> None:
+    """The key may be kept elsewhere."""
     state = StateFolder(tmp_path, "lab")
     assert state.owned(EXPERIMENT.owned_by("5a" * 32)).owner == "5a" * 32
     assert not state.owner_key.exists()

@@ -39,25 +39,25 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
     """
     spec = write_spec(tmp_path, 2)
     with laboratory(tmp_path, 2) as lab:
-        thin, closed = lab.hosts
+        slow, closed = lab.hosts
         for host in lab.hosts:
             host.preinstall()
-        thin.machine.slow_down("10mbit", burst="20kb")
+        slow.machine.slow_down("10mbit", burst="20kb")
         firewall(closed.machine, "tcp dport 7000-9000 drop")
-        lab.swarm(*lab.up_words(spec, lab.hostfile(f"{thin.ip} price=0.5", closed.ip)))
+        lab.swarm(*lab.up_words(spec, lab.hostfile(f"{slow.ip} price=0.5", closed.ip)))
 
         said, found = measured(lab, "--megabytes", "1")
         assert "sends up to 1 MB from each host" in said
         assert re.search(r"gossip plan \S+spec\.toml --measured \S+measured\.json", said)
         links = by_ends(found)
-        assert links[thin.ip, closed.ip]["error"] == "no answer" and links[closed.ip, thin.ip]["round_trip_s"] > 0
+        assert links[slow.ip, closed.ip]["error"] == "no answer" and links[closed.ip, slow.ip]["round_trip_s"] > 0
         # Over a connection that the closed one has dialled. The node's own exchanges take a part, and a
         # receiver that had to wait for a core finds a backlog. Without the limit it is thousands of mbit/s.
-        assert 0 < 8e-6 * links[thin.ip, closed.ip]["bytes_per_s"] < 30
+        assert 0 < 8e-6 * links[slow.ip, closed.ip]["bytes_per_s"] < 30
         assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in found["hosts"])
         first = found["hosts"][0]
         assert first["steps_per_money"] == pytest.approx(3600 * first["steps_per_s"] / 0.5)
-        wait_until(lambda: open_ports(thin) == {22, 7700}, 10.0, "what was open for the others is closed again")
+        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "what was open for the others is closed again")
 
         open_up(closed.machine)
         interrupted = lab.start("measure")
@@ -67,5 +67,5 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
         interrupted.send_signal(signal.SIGINT)
         assert "interrupted" in interrupted.communicate(timeout=patient(30))[0]
         assert interrupted.returncode == 130
-        wait_until(lambda: open_ports(thin) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
-        assert is_running(thin.pid_of("n0")) and is_running(closed.pid_of("n1"))  # they train on
+        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
+        assert is_running(slow.pid_of("n0")) and is_running(closed.pid_of("n1"))  # they train on

@@ -28,13 +28,13 @@ TRAINING = {"t": 2.0, "node": "n0", "event": "training", "progress": 0.0}
 FINISHED = {"t": 3.0, "node": "n0", "event": "finished", "outcome": "finished", "why": "", "steps": 5, "accuracy": 0.5}
 
 
-def script(*events: dict[str, Any], status: int = 0, complaint: str = "", waits: bool = False) -> str:
+def script(*events: dict[str, Any], status: int = 0, stderr: str = "", waits: bool = False) -> str:
     """What a stand-in for a node does: say these events, perhaps wait for the end of its input, and end."""
     if waits:  # as a node does, for the others
         events = (*events, {"t": 1.5, "node": "", "event": "ready"})
     lines = "".join(json.dumps(event) + "\n" for event in events)
     return (
-        f"import sys; sys.stdout.write({lines!r}); sys.stdout.flush(); sys.stderr.write({complaint!r});"
+        f"import sys; sys.stdout.write({lines!r}); sys.stdout.flush(); sys.stderr.write({stderr!r});"
         f"{'sys.stdin.read();' if waits else ''} sys.exit({status})"
     )
 
@@ -109,20 +109,18 @@ def test_everybody_is_told_once_all_are_ready(make_launcher: MakeLauncher) -> No
             "sys.exit(0)", heard + script(FINISHED)
         )
 
-    launcher = make_launcher(ready(READY, lines=1), ready(lines=2), script(status=1, complaint="gossip: no luck\n"))
+    launcher = make_launcher(ready(READY, lines=1), ready(lines=2), script(status=1, stderr="gossip: no luck\n"))
     assert play(launcher) == {"n0": "finished", "n1": "finished", "n2": "failed"}
 
 
 def test_a_first_node_that_cannot_start_is_quoted(make_launcher: MakeLauncher) -> None:
-    launcher = make_launcher(script(status=1, complaint="gossip: the port is taken\n"))
+    launcher = make_launcher(script(status=1, stderr="gossip: the port is taken\n"))
     with pytest.raises(GossipError, match="could not start: gossip: the port is taken"):
         launcher.start()
 
 
-def test_a_node_that_dies_is_missed_with_its_last_words(make_launcher: MakeLauncher) -> None:
-    launcher = make_launcher(
-        script(TRAINING, FINISHED, READY), script(status=1, complaint="noise\ngossip: out of luck\n")
-    )
+def test_a_node_that_dies_is_missed_with_its_last_error(make_launcher: MakeLauncher) -> None:
+    launcher = make_launcher(script(TRAINING, FINISHED, READY), script(status=1, stderr="noise\ngossip: out of luck\n"))
     assert play(launcher) == {"n0": "finished", "n1": "failed"}
     assert launcher.children["n1"].why.startswith("gossip: out of luck (the run was over by then")
     assert [child.name for child in launcher.survivors()] == ["n0"]

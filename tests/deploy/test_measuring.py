@@ -90,9 +90,9 @@ def test_who_does_not_know_the_token_gets_nothing() -> None:
 
 
 def test_no_more_is_sent_than_was_said() -> None:
-    """A metered connection must be able to count on it, whatever the visitor would take."""
+    """A metered connection must be able to count on it, whatever the client would take."""
     with listening(size=300_000) as address:
-        connection = probe._visit(address, TOKEN.encode(), probe.GIVE)
+        connection = probe._connect(address, TOKEN.encode(), probe.GIVE)
         with connection:
             received = len(probe.read_exactly(connection, 300_000))
             connection.settimeout(0.2)

@@ -92,6 +92,7 @@ def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None
         process.communicate()
 
 
+@pytest.mark.slow
 def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
     """Closed before the guard runs, while it starts the command, just after: whatever it had come to is gone."""
     words = holding(tmp_path / "pipe")

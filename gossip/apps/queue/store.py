@@ -126,15 +126,15 @@ class Store:
         cores: int,
         name: str = "",
         environment: Mapping[str, str] | None = None,
-        **wishes: Any,
+        **fields: Any,
     ) -> int:
-        """Returns the job's number. wishes: fields of Job. Raises SpecError where a job to wait for does not exist.
+        """Returns the job's number. fields: of Job. Raises SpecError where a job to wait for does not exist.
 
         environment: None takes that of whatever process starts the job.
         """
         if not command or not command[0].strip():
             raise SpecError("expected a command")
-        after = list(wishes.pop("after", ()))
+        after = list(fields.pop("after", ()))
         known = {job.id for job in self.jobs()} if after else set()
         if missing := [number for number in after if number not in known]:
             raise SpecError(f"--after {missing[0]}: no such job; gossip queue lists them")
@@ -147,7 +147,7 @@ class Store:
             "after": json.dumps(after),
             "added": time.time(),
             "environment": self._keep(environment) if environment is not None else "",
-            **wishes,
+            **fields,
         }
         names = ", ".join(values)
         holes = ", ".join("?" * len(values))

@@ -12,8 +12,8 @@ from gossip.errors import GossipError
 from gossip.observe import Event
 from gossip.ui.console import COLOURS, Text, counted, printable, rate, table_that_fits
 
-COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nword")
-FIRST_TO_GO = ("last\nword", "samples\n/s", "step", "mem-\nbers")  # columns left out first on a narrow terminal
+COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
+FIRST_TO_GO = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # columns left out first on a narrow terminal
 WRONG = ("died", "failed")  # states of nodes that should still run; `up` starts them again
 UNSAID = "no error message: killed, or its machine went down; up restarts it"
 

@@ -113,7 +113,7 @@ HEALTHY: list[Callable[[random.Random], Iterator[str]]] = [
 
 
 @pytest.mark.parametrize("program", HEALTHY, ids=lambda program: program.__name__)
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_a_healthy_program(program: Callable[[random.Random], Iterator[str]], seed: int) -> None:
     assert kinds(program(random.Random(seed))) == []
 

@@ -27,8 +27,8 @@ class Played:
         self.store = Store(folder / "queue.sqlite")
         self.scheduler = Scheduler(self.store, MACHINE, self._start)
 
-    def add(self, **wishes: Any) -> int:
-        return self.store.add(["true"], folder="/", **{"cores": 1, **wishes})
+    def add(self, **fields: Any) -> int:
+        return self.store.add(["true"], folder="/", **{"cores": 1, **fields})
 
     def _start(self, job: Any) -> int:
         assert self.store.begin(job.id, os.getpid(), mark_of(os.getpid()), "")

@@ -108,7 +108,7 @@ class NodeFolder:
             return True
         return read_json(self.run / "swarm.json").get("seeds") == []
 
-    def complaint(self) -> str:
+    def error_line(self) -> str:
         """The node's error, one line; "" where it printed none."""
         lines = last_lines(self.log, self._begin_of_log())
         has_crashed = any(line.startswith("Traceback") for line in lines)
@@ -125,7 +125,7 @@ class NodeFolder:
         return {
             "node": self.name,
             "state": self._state(pid, status, result),
-            "why": "" if pid else self.complaint() or result.get("why", ""),
+            "why": "" if pid else self.error_line() or result.get("why", ""),
             "pid": pid,
             "step": node.figures.get("step", 0),
             "accuracy": node.figures.get("accuracy"),

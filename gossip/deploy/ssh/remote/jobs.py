@@ -45,11 +45,11 @@ class JobFolder(NodeFolder):
             found |= {"state": "queued", "why": self.job.reason or "it waits for its turn"}
         return found
 
-    def complaint(self) -> str:
+    def error_line(self) -> str:
         """The node's error, or that of its job's script, where the node did not get to run."""
         if modified_at(self.job_log) > modified_at(self.log) and (lines := last_lines(self.job_log)):
             return lines[-1]
-        return super().complaint()
+        return super().error_line()
 
 
 class QueueHome(Home):

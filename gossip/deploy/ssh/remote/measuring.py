@@ -1,7 +1,7 @@
 """Measures this host's training steps, and its links to the other hosts of the deployment.
 
 Each host listens while it is measured. Whoever connects gets a random challenge, and has to answer with its HMAC under
-the token that came with the request. All that he may have then is an echo, or a limited number of bytes.
+the token that came with the request. It can then ask only for an echo, or for a limited number of bytes.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from gossip.process.processes import wait_until
 
 PORTS_BEYOND = 8  # tried above the nodes' own ports, where nodes use all of those
 LISTEN_MAX_S = 3600.0  # then a listener ends, whatever the other end does
-VISITORS_MAX = 64  # connections that a listener serves at the same time
+CLIENTS_MAX = 64  # connections that a listener serves at the same time
 DIAL_S = 4.0  # for a connection, and for each answer of a listener
 SILENCE_S = 6.0  # without any data, after which a measurement is given up
 DIALS_AT_ONCE = 16
 PINGS = 7
-CHALLENGE_BYTES, PROOF_BYTES, WISH_BYTES = 16, 32, 4
-ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a visitor may wish for
+CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
+ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a client may ask for
 FLOW_BYTES = 1 << 16  # sent at once
 
 # Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
@@ -98,8 +98,8 @@ def measure_listen(home: Home, request: dict) -> dict:
     asked = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with listener_at(request["listen"], request["slots"]) as listener:
         token, size, seconds = request["token"].encode(), request["bytes"], request["seconds"]
-        welcome = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
-        welcome.start()
+        server = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
+        server.start()
         ends_at = time.monotonic() + LISTEN_MAX_S
         while time.monotonic() < ends_at:
             say(port=listener.getsockname()[1], hosts=asked.stdout.split())
@@ -116,7 +116,7 @@ def listener_at(first: int, slots: int) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             listener.bind(("0.0.0.0", port))
-            listener.listen(VISITORS_MAX)
+            listener.listen(CLIENTS_MAX)
             return listener
         except OSError:
             listener.close()
@@ -124,12 +124,12 @@ def listener_at(first: int, slots: int) -> socket.socket:
 
 
 def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> None:
-    """Serve every visitor, each in a thread of its own, until the listener is closed."""
-    free = threading.BoundedSemaphore(VISITORS_MAX)
+    """Serve every client, each in a thread of its own, until the listener is closed."""
+    free = threading.BoundedSemaphore(CLIENTS_MAX)
 
     def serve_one(connection: socket.socket) -> None:
         with connection, contextlib.suppress(OSError):
-            _serve_visitor(connection, token, size, seconds)
+            _serve_client(connection, token, size, seconds)
         free.release()
 
     while listener.fileno() >= 0:
@@ -141,24 +141,24 @@ def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> N
                 connection.close()
 
 
-def _serve_visitor(connection: socket.socket, token: bytes, size: int, seconds: float) -> None:
+def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: float) -> None:
     connection.settimeout(DIAL_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     challenge = os.urandom(CHALLENGE_BYTES)
     connection.sendall(challenge)
-    proof, wish = read_exactly(connection, PROOF_BYTES), read_exactly(connection, WISH_BYTES)
-    if not hmac.compare_digest(proof, hmac.digest(token, challenge + wish, "sha256")):
+    proof, kind = read_exactly(connection, PROOF_BYTES), read_exactly(connection, KIND_BYTES)
+    if not hmac.compare_digest(proof, hmac.digest(token, challenge + kind, "sha256")):
         return
-    if wish == ECHO:
+    if kind == ECHO:
         for _ in range(PINGS):
             connection.sendall(read_exactly(connection, 1))
-    elif wish == TAKE:
+    elif kind == TAKE:
         rate, left = count_flow(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
-        # A connection that is closed with unread data is reset, and the visitor might never read the rate.
+        # A connection that is closed with unread data is reset, and the client might never read the rate.
         while left > 0 and (got := len(connection.recv(FLOW_BYTES))):
             left -= got
-    elif wish == GIVE:
+    elif kind == GIVE:
         pour(connection, size, seconds)
 
 
@@ -182,7 +182,7 @@ def round_trip_to(peer: dict, token: bytes) -> dict:
     why = "it has no address"
     for address in peer["addresses"]:
         try:
-            with _visit(address, token, ECHO) as connection:
+            with _connect(address, token, ECHO) as connection:
                 times = [_ping_s(connection) for _ in range(PINGS)]
             return {"address": address, "round_trip_s": statistics.median(times), "error": ""}
         except OSError as error:
@@ -198,26 +198,26 @@ def measure_line(home: Home, request: dict) -> dict:
     """Send to another host's listener, then receive from it. Bytes per second each way, as the receiver counts them."""
     address, token = request["address"], request["token"].encode()
     try:
-        with _visit(address, token, TAKE) as connection:
+        with _connect(address, token, TAKE) as connection:
             # What is left in our buffer when the other end has seen enough is dropped.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             told = pour(connection, request["bytes"], request["seconds"])
         if len(told) != 8:
             raise ConnectionResetError("it was cut off")
-        with _visit(address, token, GIVE) as connection:
+        with _connect(address, token, GIVE) as connection:
             received, _ = count_flow(connection, request["bytes"], request["seconds"])
         return {"sent_per_s": struct.unpack("!d", told)[0], "received_per_s": received, "error": ""}
     except OSError as error:
         return {"sent_per_s": None, "received_per_s": None, "error": reason_of(error)}
 
 
-def _visit(address: str, token: bytes, wish: bytes) -> socket.socket:
+def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
     """Connect to a listener, and prove that we know the token."""
     connection = _dial(address)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         challenge = read_exactly(connection, CHALLENGE_BYTES)
-        connection.sendall(hmac.digest(token, challenge + wish, "sha256") + wish)
+        connection.sendall(hmac.digest(token, challenge + kind, "sha256") + kind)
     except OSError:
         connection.close()
         raise
