@@ -39,5 +39,5 @@ def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpe
     assert rates == ["", "0.005 now.", "0.0025 now."], "only for what is certain, and half of what it is now"
     assert tell(run, "stop")["missing"] == 0  # it may have left by now
     assert node.wait(60) == 0
-    said = [event.get("name") for event in runs.look(run)["moments"] if event["event"] == "command"]
+    said = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]
     assert said == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]
