@@ -45,7 +45,7 @@ def figures(events: Iterable[Event]) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--seconds", type=int, default=90, help="length of the run")
+    parser.add_argument("--seconds", type=int, default=90, help="length of the run; joining takes about the first 30")
     seconds = parser.parse_args().seconds
     with machines(4) as places:
         for place in places:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 from pathlib import Path
 
 import pytest
@@ -16,10 +15,10 @@ pytestmark = pytest.mark.slow
 
 
 def draw(path: Path, is_square: bool, chance: random.Random) -> Path:
-    """A shape somewhere on paper, as a photo of any size."""
-    side = chance.randint(90, 140)
+    """A shape somewhere on paper, as a small photo of any size: larger ones get a larger model."""
+    side = chance.randint(29, 32)
     image = Image.new("RGB", (side, side), (250, 250, 240))
-    size, left, top = chance.randint(30, 50), chance.randint(5, 35), chance.randint(5, 35)
+    size, left, top = chance.randint(15, 20), chance.randint(2, 7), chance.randint(2, 7)
     pen, box = ImageDraw.Draw(image), (left, top, left + size, top + size)
     (pen.rectangle if is_square else pen.ellipse)(box, fill=(chance.randint(0, 90), 40, 60))
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -50,19 +49,17 @@ def test_a_folder_of_pictures(start: Start, tmp_path: Path) -> None:
         draw(tmp_path / "shapes" / ("square" if is_square else "disc") / f"{number}.jpg", is_square, chance)
     cache = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     words, kept = ("--alone-steps", 0, "--json"), tmp_path / "shapes.toml"
-    first = start("train", "shapes", "--nodes", 2, *words, "--run-dir", "long", name="first", **cache)
-    stop_after(first, tmp_path / "long", "exchange_mixed")
-    assert kept.read_text() in first.out.read_text()
-
-    kept.write_text(re.sub(r"samples = \d+", "samples = 30000", kept.read_text()))
-    result = start("train", kept, "--nodes", 2, *words, name="short", **cache).result(240.0)
+    first = start("train", "shapes", "--nodes", 2, *words, name="first", **cache)
+    result = first.result(240.0)
     assert result["accuracy_min"] > 0.9
+    assert kept.read_text() in first.out.read_text()
 
     for is_square in (True, False):
         picture = draw(tmp_path / "new.png", is_square, chance)
         seen = start("predict", result["run"], picture, "--json", **cache).result(30.0)
         assert seen["class"] == ("square" if is_square else "disc")
 
+    kept.write_text(kept.read_text().replace("samples = ", "samples = 1"))
     again = start("train", "shapes", "--init", result["run"], "--nodes", 1, *words, "--run-dir", "again", **cache)
     assert stop_after(again, tmp_path / "again", "started_from")["fresh"] == []
     assert "shapes.toml exists with other settings and is not used here" in again.out.read_text()
