@@ -196,6 +196,11 @@ def test_iid_data_need_little_once_models_come_together_again() -> None:
     assert paced.decision.blocks / paced.decision.every_steps > paces[0] / 2
 
 
+def test_a_peer_that_claims_any_distance_at_most_doubles_the_exchanges() -> None:
+    """With IID data the density grows with a power of the distance, which a bad member can inflate at will."""
+    assert steps_for_the_whole_model(RunSize(4), distance=50.0) == pytest.approx(PACE.ratio / 2, rel=0.1)
+
+
 def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
     """Of a node with IID data, whose steps are long enough that nothing else limits its exchanges."""
     paced = pacing(Exchanges(), size)

@@ -61,7 +61,7 @@ class DensityConfig:
     failed_share_max: float = 0.15
     distance_max: float = 0.4
     alarm_ends_at: float = 0.6
-    alarm: float = 2.0  # the density during an alarm with non-IID data
+    alarm: float = 2.0  # the density during an alarm with non-IID data, and the most with IID data
     # With IID data: the density at the largest distance so far, which peaks with the learning rate; the power of the
     # distance by which it falls from there; and its floor. A higher power saves bytes late in a run.
     iid: float = 0.75

@@ -45,7 +45,7 @@ class Density:
         if done.are_data_alike:
             nearness = (done.distance / self._farthest) ** config.iid_power if done.distance > 0.0 else 1.0
             enough = math.inf if self.has_alarm else max(self._by_loss(done), self._once_an_epoch(done, run))
-            return max(config.iid_min, min(config.iid * nearness, enough))
+            return max(config.iid_min, min(config.alarm, config.iid * nearness, enough))
         if done.is_pulled:
             return config.non_iid
         return config.alarm if self.has_alarm else 1.0
