@@ -8,7 +8,7 @@ exactly, and how many bytes that would take. The accuracy is that of the mean of
     exact              the same blocks without rounding, 4 bytes a parameter each way: the most that codes could gain
     exact, momentum    the same, and momentum too
     coordinates        single parameters, those that moved most, a fifth as many; their places cost 4.7 bits each
-    N bits, M repaired   lattice codes of N bits; M wrong readings in a block are corrected (a BCH code: M bytes)
+    N bits, M mended   lattice codes of N bits; M wrong readings in a block are corrected (a BCH code: M bytes)
     momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= 0.04 d / rate
 
     python analysis/ideas.py [--ideas "as shipped" exact] [--splits iid "dirichlet(0.3)"] [--rates 0.05] [--seeds 1 2 3]
@@ -158,8 +158,8 @@ IDEAS: dict[str, Idea] = {
     "coordinates": coordinates,
     "8 bits": corrected(8, 12, 0),
     "4 bits": corrected(4, 8, 0),
-    "3 bits, 2 repaired": corrected(3, 5, 2),
-    "2 bits, 8 repaired": corrected(2, 3, 8),
+    "3 bits, 2 mended": corrected(3, 5, 2),
+    "2 bits, 8 mended": corrected(2, 3, 8),
     "momentum, free": free_momentum,
 }
 

@@ -464,7 +464,7 @@ PARSERS = {
     "welcome": Parser(
         lambda: [
             security.encode_welcome(b"s" * 32, b"{}"),
-            security.encode_refusal(security.Refusal("BAD_SPEC", "no")),
+            security.encode_refusal(security.HelloRefusal("BAD_SPEC", "no")),
         ],
         lambda data: security.parse_reply(data, b"p" * 32),
         PeerError,
