@@ -11,6 +11,7 @@ import os
 import random
 import resource
 import select
+import shutil
 import stat
 import subprocess
 import sys
@@ -106,6 +107,22 @@ def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Pat
     assert steps_of(checkpoints) == [5, 4, 3, 1]
     checkpoints.forget_older()
     assert steps_of(checkpoints) == [5, 4]
+
+
+@pytest.mark.parametrize(("room", "steps"), [(2.1, [5, 4, 3, 1]), (1.9, [5, 4, 3]), (0.9, [5, 4])])
+def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: float, steps: list[int]
+) -> None:
+    """room: how many checkpoints fit into that. The oldest go first, and the two newest stay in any case."""
+    checkpoints = Checkpoints(tmp_path / "checkpoints", OLDER_MAX)
+    size = checkpoints.save(1, arrays(1), NOTES).stat().st_size
+    usage = shutil.disk_usage(tmp_path)._replace(free=round(20 * room * size))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    for step in range(2, 6):
+        for old in checkpoints.paths():  # a minute passes
+            os.utime(old, (old.stat().st_mtime - 60,) * 2)
+        checkpoints.save(step, arrays(step), NOTES)
+    assert steps_of(checkpoints) == steps
 
 
 def test_others_can_read_it_too(checkpoints: Checkpoints) -> None:
