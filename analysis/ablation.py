@@ -168,10 +168,14 @@ def line_of(row: Mapping[str, Any]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--heuristics", nargs="+", choices=HEURISTICS, default=list(HEURISTICS))
-    parser.add_argument("--set", nargs="+", metavar="NAME=VALUE", help="compare these thresholds instead")
-    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, help="instead of each heuristic's own")
+    switches = "\n".join(f"  {name:18} {dict(each.off)}" for name, each in HEURISTICS.items())
+    epilog = f"heuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}"
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=epilog, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--heuristics", nargs="+", choices=HEURISTICS, default=list(HEURISTICS), metavar="NAME")
+    parser.add_argument("--set", nargs="+", metavar="NAME=VALUE", help="such as policy.trust.length_ratio_max=2")
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, metavar="NAME", help="default: a heuristic's own")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
     parser.add_argument("--steps", type=int, default=400, help="of each member")
     parser.add_argument("--model", choices=MODELS, default="mnist-mlp")

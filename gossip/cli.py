@@ -121,7 +121,11 @@ def cli() -> None:
     help="When the run is over, wait to be stopped. For supervisors that restart every program that ends.",
 )
 @own.options
-@click.option("--name", callback=_node_name, help="Name of the node in events and pictures.  [default: node]")
+@click.option(
+    "--name",
+    callback=_node_name,
+    help="Name of the node in its events. Other members see it too, unless your identity has a name.  [default: node]",
+)
 @click.option("--fresh", is_flag=True, help="Start a new run, even if there is one to resume.")
 @data_dir
 @upload

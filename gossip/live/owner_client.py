@@ -174,6 +174,8 @@ def member_to_ban(
     ]
     claims = {key: claim for key in known if (claim := chosen.of(bytes.fromhex(key))) is not None}
     shown = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
+    if not claimants and not meant and (gone := [key for key in banned if key in claims and claims[key].name == given]):
+        raise SpecError(f"{given}: {_listed(gone, shown)} is banned already")
     if set(claimants) <= set(meant):
         return _only(meant, living, given, shown, own)
     if len(both := list(dict.fromkeys([*meant, *claimants]))) > 1:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import ast
+import difflib
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, TypeVar
 
@@ -18,7 +19,12 @@ def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
 
     Raises SpecError for a name that is no field, or a value of another kind than the field's.
     """
+    known = list(_names(config))
     for name, value in overrides.items():
+        if name not in known:
+            last = name.rpartition(".")[2]
+            near = max(known, key=lambda each: difflib.SequenceMatcher(None, last, each.rpartition(".")[2]).ratio())
+            raise SpecError(f"{name}: no such setting; the most similar one is {near}")
         config = _with(config, name.split("."), value, name)
     return config
 
@@ -35,17 +41,18 @@ def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
     return overrides
 
 
+def _names(config: Any) -> Iterator[str]:
+    for field in fields(config):
+        value = getattr(config, field.name)
+        yield from (f"{field.name}.{name}" for name in _names(value)) if is_dataclass(value) else [field.name]
+
+
 def _with(config: Any, path: list[str], value: Any, name: str) -> Any:
     first, *rest = path
-    known = [field.name for field in fields(config)]
-    if first not in known:
-        raise SpecError(f"{name}: no such setting; {type(config).__name__} has {', '.join(known)}")
     before = getattr(config, first)
-    if rest and is_dataclass(before):
-        return replace(config, **{first: _with(before, rest, value, name)})
-    if rest or _kind(value) is not _kind(before):
+    if not rest and _kind(value) is not _kind(before):
         raise SpecError(f"{name} = {value!r}: expected a value such as {first} = {before!r}")
-    return replace(config, **{first: value})
+    return replace(config, **{first: _with(before, rest, value, name) if rest else value})
 
 
 def _kind(value: Any) -> type:

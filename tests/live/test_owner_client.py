@@ -120,3 +120,5 @@ def test_a_name_that_could_mean_somebody_else_bans_nobody(given: str, chosen: Me
 def test_a_banned_member_no_longer_claims_its_name() -> None:
     chosen = told({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
     assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, chosen, banned=[GONE]) == N2
+    with pytest.raises(SpecError, match=r"Anna \(a1a1c2c2\).* is banned already"):
+        member_to_ban([N0, N1], KNOWN, "Anna", NAMES, N0, chosen, banned=[N2, GONE])

@@ -31,10 +31,11 @@ def test_nested_fields_are_changed_in_a_copy() -> None:
 @pytest.mark.parametrize(
     ("assignment", "said"),
     [
-        ("inner.cuont=2", "Inner has count, band"),
+        ("inner.cuont=2", "most similar one is inner.count"),
+        ("band=(1, 2)", "most similar one is inner.band"),
         ("inner.band=2", r"such as band = \(0.0, 1.0\)"),
         ("is_on=0", "such as is_on = True"),
-        ("is_on.more=True", "such as is_on = True"),
+        ("is_on.more=True", "no such setting"),
         ("inner.count", "NAME=VALUE"),
         ("inner.count=many", "NAME=VALUE"),
     ],
