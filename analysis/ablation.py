@@ -90,7 +90,6 @@ HEURISTICS = {
     "long-updates": _trust(*ATTACKED, length_ratio_max=inf),
     "loss-jump": _trust(*ATTACKED, loss_jump_from_steps=inf),
     "wide-trials": _trust(*ATTACKED, wide_share=inf),
-    "quick-trials": _trust(*ATTACKED, quick_trials_until=0),
     "ignoring": _trust(*ATTACKED, ignored_first=0),
     "steady-harm": _trust(*ATTACKED, harm_sigmas=(inf, inf)),
     "persistence": _trust(*ATTACKED, persistence=(inf, inf)),

@@ -52,11 +52,6 @@ class TrustConfig:
     # honest non-IID updates; higher admits more harm per update. The wider one holds until `peers_min` are known.
     loss_tolerance: tuple[float, float] = (1.05, 0.005)
     loss_tolerance_few_peers: tuple[float, float] = (1.5, 1.0)
-    # A node's first updates grow fast, so a tenth of them are tried. For that many, an update passes at once if it uses
-    # at most this share of the tolerance on a few samples. That saves CPU time; later it would let harm through.
-    quick_trials_until: int = 40
-    quick_trial_share: float = 0.2
-    quick_trial_samples: int = 32
     # Updates of a peer that are ignored after a reverted one, doubling with each further one up to the maximum. More
     # saves trials of a bad peer, and costs an honest one more after a false alarm.
     ignored_first: int = 4

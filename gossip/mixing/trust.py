@@ -197,9 +197,7 @@ class Trust:
         """Try an update that has been made. If it raises the loss it is reverted, and its peer gets a strike."""
         self.trials += 1
         config, peer = self._config, self._peers[update.peer]
-        is_early = self._updates <= config.quick_trials_until and not peer.strikes
-        passes = is_early and self._harm_in(update, vectors[0], config.quick_trial_samples) <= config.quick_trial_share
-        if passes or self._harm_in(update, vectors[0], config.trial_samples) <= 1.0:
+        if self._harm_in(update, vectors[0]) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
         update.take_from(*vectors)
@@ -208,13 +206,13 @@ class Trust:
         peer.strikes += 1
         return True
 
-    def _harm_in(self, update: Update, x: Vector, samples: int) -> float:
-        """By how much an update that has been made raises the loss on so many samples, as a share of the tolerance."""
+    def _harm_in(self, update: Update, x: Vector) -> float:
+        """By how much an update that has been made raises the loss on common samples, as a share of the tolerance."""
         assert self._common_loss is not None
-        config, blocks, loss = self._config, x.reshape(-1, BLOCK), self._common_loss(samples)
+        config, blocks, loss = self._config, x.reshape(-1, BLOCK), self._common_loss(self._config.trial_samples)
         updated = blocks[update.blocks]
         blocks[update.blocks] = updated - update.change
-        without = self._common_loss(samples)
+        without = self._common_loss(config.trial_samples)
         blocks[update.blocks] = updated
         if without == math.inf:  # nothing is worse
             return 0.0

@@ -240,24 +240,13 @@ def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
     assert min(shares[:60]) == 1.0 and max(shares[60 + 5 * CONFIG.proven_judged_every :]) == 0.0
 
 
-def test_an_early_long_update_is_tried_on_few_samples() -> None:
-    model, asked = Quadratic(), []
-    model.trust = trust_by(lambda samples: asked.append(samples) or model.loss())
+def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
+    model = Quadratic()
     for peer in HONEST:
         model.let(model.update(peer, 0.01))
-    before = model.x.copy()
-    update = model.update(BAD, 0.035)
-    assert model.let(update) == 1.0
-    assert set(asked) == {CONFIG.quick_trial_samples}
+    before, trials, update = model.x.copy(), model.trust.trials, model.update(BAD, 0.035)
+    assert model.let(update) == 1.0 and model.trust.trials == trials + 1
     assert np.array_equal(model.x, before + update.change.ravel())
-
-
-def test_an_update_that_only_a_few_samples_like_is_reverted() -> None:
-    model = Quadratic()
-    model.trust = trust_by(lambda samples: 1 / model.loss() if samples == CONFIG.quick_trial_samples else model.loss())
-    for peer in HONEST * (CONFIG.quick_trials_until // len(HONEST)):
-        model.let(model.update(peer, 0.01))
-    assert model.let(model.update(BAD, 0.01, way=0.2)) == 0.0
 
 
 @pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
