@@ -97,13 +97,19 @@ def test_older_ones_are_kept_the_sparser_the_older(tmp_path: Path) -> None:
         assert all(a <= 3 * b for a, b in itertools.pairwise(ages[:-1]))
 
 
+def pass_time_after(step: int, checkpoints: Checkpoints) -> None:
+    """Make the files older. Step 2 is far too close to step 1 to be kept, and step 3 is far enough from it."""
+    seconds = {1: 1, 2: 1200}.get(step, 60)
+    for path in checkpoints.paths():
+        os.utime(path, (path.stat().st_mtime - seconds,) * 2)
+
+
 def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Path) -> None:
     checkpoints = Checkpoints(tmp_path / "checkpoints", OLDER_MAX)
     for step in range(1, 6):
         path = checkpoints.save(step, arrays(step), NOTES | {"saved_at": 7.0 * step})
         assert saved_at(path, read_notes(path)) == 7.0 * step
-        for old in checkpoints.paths():  # a minute passes
-            os.utime(old, (old.stat().st_mtime - 60,) * 2)
+        pass_time_after(step, checkpoints)
     assert steps_of(checkpoints) == [5, 4, 3, 1]
     checkpoints.forget_older()
     assert steps_of(checkpoints) == [5, 4]
@@ -119,8 +125,7 @@ def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
     usage = shutil.disk_usage(tmp_path)._replace(free=round(20 * room * size))
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     for step in range(2, 6):
-        for old in checkpoints.paths():  # a minute passes
-            os.utime(old, (old.stat().st_mtime - 60,) * 2)
+        pass_time_after(step - 1, checkpoints)
         checkpoints.save(step, arrays(step), NOTES)
     assert steps_of(checkpoints) == steps
 
