@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
 import os
@@ -67,6 +68,15 @@ class User:
         )
         self.change(kill_at=0)
         assert done.returncode == -9, (at, done.stdout, done.stderr)
+        wait_until(lambda: not self._has_processes(), 60.0, "the orders that were under way are carried out")
+
+    def _has_processes(self) -> bool:
+        """Whether a program that a killed command has started still runs. They inherit this test's PATH."""
+        for environment in Path("/proc").glob("[0-9]*/environ"):
+            with contextlib.suppress(OSError):
+                if bytes(self.programs) in environment.read_bytes():
+                    return True
+        return False
 
 
 @pytest.fixture
