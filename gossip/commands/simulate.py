@@ -328,11 +328,16 @@ def _play_trials(first: int, count: int, as_json: bool) -> None:
     exchanges = sum(report.exchanges for report in found)
     halves = sum(report.half_finished for report in found)
     drift = max(report.drift for report in found)
+    apart = [report.seed for report in found if report.kept_apart]
     if as_json:
-        click.echo(strict_json({"trials": count, "exchanges": exchanges, "half_finished": halves, "drift_max": drift}))
+        figures = {"trials": count, "exchanges": exchanges, "half_finished": halves, "drift_max": drift}
+        click.echo(strict_json(figures | {"kept_apart": apart}))
     else:
         click.echo(
             f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {halves:,} reached one side only "
             f"(that moved the mean model by at most {drift:.1%}), "
             f"{sum(report.virtual_s for report in found) / 3600:.1f} h of virtual time"
         )
+        if apart:
+            seeds = ", ".join(map(str, apart))
+            click.echo(f"the defence against bad members kept an honest one apart from the others with seed {seeds}")

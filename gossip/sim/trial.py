@@ -2,6 +2,8 @@
 
 First come faults of every kind, in any order, and no rule may be broken. Then the faults end. Within a minute and a
 half all nodes that are left must know each other, train, and have models as close together as in an undisturbed swarm.
+Only the defence may prevent the last: a member that faults have taken far from the others looks harmful to them. Such a
+trial is marked in its report, and must recover once the defence is switched off.
 
 protocol/invariants.py has the rules for a single node, exchange_audit.py those for an exchange. Here are the rules that
 can only be checked over time. Of five faults that tests/sim/test_trial.py plants in the code, each is caught within
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -54,6 +56,7 @@ class Report:
     exchanges: int
     half_finished: int  # exchanges in which only one side moved, as the answer was lost
     drift: float  # how far these have moved the mean model, relative to its size
+    kept_apart: bool = False  # models came together only when the defence was switched off
 
 
 def play(seed: int) -> Report:
@@ -105,12 +108,11 @@ class _Trial:
         swarm.network.model = self._calm_network
         swarm.network.malice.clear()
         self._audit.liars.clear()
-        ended_at = swarm.world.now()
-        while not self._has_recovered():
-            require(
-                swarm.world.now() < ended_at + RECOVERY_S, f"{RECOVERY_S:.0f} s after the last fault all are one swarm"
-            )
-            self._run(1.0)
+        is_kept_apart = not self._recovers()
+        if is_kept_apart:
+            require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault all are one swarm")
+            self._switch_off_defence()
+            require(self._recovers(), f"{RECOVERY_S:.0f} s without faults or the defence bring all models together")
         self._check_caps()
         mean = self._mean_model()
         return Report(
@@ -121,6 +123,7 @@ class _Trial:
             exchanges=self._audit.mixed,
             half_finished=self._audit.half_finished,
             drift=self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2))),
+            kept_apart=is_kept_apart,
         )
 
     # -- Nodes ---------------------------------------------------------------------------------------
@@ -270,11 +273,27 @@ class _Trial:
                     died_with = self._dead_incarnations.pop(where)
                     require(member.incarnation > died_with, f"{self._names[key]} comes back to {name} as somebody new")
 
-    def _has_recovered(self) -> bool:
-        """Has the swarm recovered? All nodes train, their member tables agree, and their models are close together."""
+    def _recovers(self) -> bool:
+        """Run until the swarm has recovered, for RECOVERY_S at most. Returns whether it has."""
+        deadline = self._swarm.world.now() + RECOVERY_S
+        while not (self._is_one_swarm() and self._models_are_close()):
+            if self._swarm.world.now() >= deadline:
+                return False
+            self._run(1.0)
+        return True
+
+    def _switch_off_defence(self) -> None:
+        for trainer in self._trainers.values():
+            policy = trainer.replica.policy
+            policy.config = replace(policy.config, trust=replace(policy.config.trust, enabled=False))
+
+    def _is_one_swarm(self) -> bool:
+        """Whether all nodes train, and their member tables agree."""
+        all_train = all(not node.paused and node.node.phase == Phase.TRAINING for node in self._swarm.alive())
+        return all_train and self._swarm.views_agree()
+
+    def _models_are_close(self) -> bool:
         alive = self._swarm.alive()
-        if any(node.paused or node.node.phase != Phase.TRAINING for node in alive) or not self._swarm.views_agree():
-            return False
         mean = self._mean_model()
         models = [self._trainers[node.name].x for node in alive]
         return all(np.linalg.norm(x - mean) <= NEAR * np.linalg.norm(mean) for x in models)

@@ -11,6 +11,7 @@ import pytest
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGES
+from gossip.mixing.trust import Trust
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.members.membership import Membership
@@ -36,6 +37,14 @@ def test_whatever_happens_nothing_false_does_and_the_swarm_is_whole_again(drawn_
 @pytest.mark.slow
 def test_a_trial_is_the_same_each_time() -> None:
     assert play(3) == play(3) != play(4)
+
+
+@pytest.mark.slow
+def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.sim.trial.NEAR", 0.15)  # nearer than members get without any exchange
+    assert not play(0).kept_apart
+    monkeypatch.setattr(Trust, "share_of", lambda self, update: 0.0)
+    assert play(0).kept_apart
 
 
 # -- Faults of our own --------------------------------------------------------------------------------------
