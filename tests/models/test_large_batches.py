@@ -1,0 +1,71 @@
+"""A large batch goes through the layers in chunks that fit the cache, and has the gradient of the whole batch."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.models import execution_plan
+from gossip.models import model as models
+from gossip.models.layers import Shape, preset_layers, resolve_layers
+from gossip.models.model import Model, build_model
+
+GREY, COLOUR, SMALL, CLASSES = (28, 28, 1), (32, 32, 3), (8, 8, 3), 10
+CHAINS = {
+    "dense": ("dense 40", "relu", "dense classes"),
+    "direct": ("conv 6 3x3", "relu", "maxpool 2", "dense classes"),
+    "winograd": ("conv 16 3x3 same", "relu", "conv 16 5x5 same", "avgpool 2", "dense classes"),
+    "groupnorm": ("conv 4 3x3", "mark a", "conv 4 3x3 same", "groupnorm 2", "add a", "relu", "dense classes"),
+}
+
+
+def model_of(texts: tuple[str, ...], shape: Shape, batch: int, threads: int = 1) -> Model:
+    layers = resolve_layers(texts, shape, CLASSES)
+    return build_model(layers, [0.5] * shape[2], [0.3] * shape[2], batch=batch, smoothing=0.1, threads=threads)
+
+
+def chunk_samples(model: Model) -> int:
+    """Samples that the workspace of the model's first thread holds."""
+    return model._works[0].live.size
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize("batch", [128, 203])
+@pytest.mark.parametrize("chain", CHAINS)
+def test_chunks_give_the_gradient_of_the_whole_batch(
+    chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With 203 samples every thread has several chunks, and the last chunk is short: it must weigh less."""
+    monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
+    monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 0)
+    chunked = model_of(CHAINS[chain], SMALL, batch, threads)
+    monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 2**40)
+    monkeypatch.setattr(execution_plan, "GROUPS_MAX", batch)
+    whole = model_of(CHAINS[chain], SMALL, batch)
+    assert chunk_samples(chunked) <= 32 and chunk_samples(whole) >= batch
+
+    rng = np.random.default_rng(batch)
+    images, labels = rng.integers(0, 256, (batch, *SMALL), np.uint8), rng.integers(0, CLASSES, batch, np.uint16)
+    x, (found, expected) = whole.init(1), np.full((2, whole.dim), np.nan, np.float32)
+    loss = chunked.loss_and_grad(x, images, labels, found)
+    assert loss == pytest.approx(whole.loss_and_grad(x, images, labels, expected), rel=1e-6)
+    for name, slot in whole.layout.items():
+        part = slice(slot.start, slot.end)
+        assert np.linalg.norm(found[part] - expected[part]) <= 1e-5 * np.linalg.norm(expected[part]), name
+
+
+@pytest.mark.parametrize(
+    ("preset", "shape", "expected"),
+    [
+        ("mlp", GREY, [32, 128, 128]),
+        ("lenet", GREY, [32, 32, 32]),
+        ("cifar10-quick", COLOUR, [16, 16, 16]),
+        ("cifar", COLOUR, [16, 16, 16]),
+        ("resnet20", COLOUR, [32, 128, 256]),
+    ],
+)
+def test_only_batch_normalisation_needs_memory_for_the_whole_batch(
+    preset: str, shape: Shape, expected: list[int]
+) -> None:
+    """The sizes hold on every machine: sums are rounded chunk by chunk, so another size changes a seed's run."""
+    assert [chunk_samples(model_of(preset_layers(preset), shape, batch)) for batch in (32, 128, 256)] == expected
