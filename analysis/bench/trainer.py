@@ -12,6 +12,9 @@ is that of the network as it is, the median of some batches. There a value near 
 PyTorch's float32 as in ours. Each such value costs more than all other rounding together; a wrong mask would cost
 everything.
 
+A machine's speed drifts between rows, so "samples_per_s" of two rows cannot be compared. "batch_speedup" can: it is the
+samples per second at the row's batch over those at a batch of 32, from turns that the two take in the same way.
+
 One thread is timed by its CPU time. Several threads are timed by the wall clock, and need idle cores. "gflops" counts
 the products of plain convolution, so Winograd's transforms can exceed "peak_gflops", which is what the micro-kernel
 reaches with data in the L1 cache.
@@ -61,6 +64,7 @@ GRADIENT_ERROR_MAX = {0: 1e-5, 2: 1e-5, 4: 1e-4}  # by m of F(m x m, 3 x 3)
 KINKED_ERROR_MAX = 3e-2
 KINKED_BATCHES = 3
 TURN_S = 0.05
+REFERENCE_BATCH = 32
 SAMPLES = 2048
 
 
@@ -73,6 +77,7 @@ class Row:
     threads: int
     ratio: float
     samples_per_s: float
+    batch_speedup: float  # samples per second over those at REFERENCE_BATCH
     gflops: float
     peak_gflops: float
     gradient_error: float
@@ -257,6 +262,12 @@ def paired(first: Step, second: Step, threads: int, rounds: int) -> list[tuple[f
     return found
 
 
+def batch_speedup(ours: Ours, reference: Ours, threads: int, rounds: int) -> float:
+    """Samples per second of `ours` over those of `reference`, which has another batch size; the median of all turns."""
+    times = paired(ours.trainer.step, reference.trainer.step, threads, rounds)
+    return ours.trainer.batch / reference.trainer.batch * statistics.median(other / own for own, other in times)
+
+
 def fastest(steps: dict[str, Step], threads: int) -> str:
     """The name of the fastest step, by the best of a few turns."""
     for step in steps.values():
@@ -289,12 +300,16 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, pea
     ratios = [theirs / own for own, theirs in times]
     seconds = statistics.median(own for own, _ in times)
     quartiles = statistics.quantiles(ratios, n=4)
+    speedup = 1.0
+    if batch != REFERENCE_BATCH:
+        speedup = batch_speedup(ours, Ours(texts, SHAPES[name], REFERENCE_BATCH, threads, winograd), threads, rounds)
     return Row(
         name,
         batch,
         threads,
         statistics.median(ratios),
         batch / seconds,
+        speedup,
         2e-9 * products(ours.layers) * batch / seconds,
         threads * peak,
         error,
@@ -335,7 +350,8 @@ def show(row: Row) -> str:
     return (
         f"{row.model:16} batch {row.batch:3}, {row.threads} thread(s): {row.ratio:.2f} "
         f"({row.spread[0]:.2f}-{row.spread[1]:.2f}) of PyTorch; {row.ours_ms:.3f} ms, PyTorch {row.torch_ms:.3f} ms "
-        f"({row.layout}); {row.samples_per_s:,.0f} samples/s, {row.gflops:.0f} of {row.peak_gflops:.0f} GFLOP/s; "
+        f"({row.layout}); {row.samples_per_s:,.0f} samples/s, {row.batch_speedup:.2f} of batch {REFERENCE_BATCH}, "
+        f"{row.gflops:.0f} of {row.peak_gflops:.0f} GFLOP/s; "
         f"gradient error {row.gradient_error:.1e}, PyTorch's {row.torch_gradient_error:.1e}, "
         f"with kinks {row.kinked_error:.1e} and {row.torch_kinked_error:.1e}{beside}"
     )
