@@ -49,6 +49,18 @@ def gather(word):
 
 
 @kernel
+def plane_of(word, bit):
+    """uint64 of eight bytes -> eight bits: bit number `bit` of each."""
+    return gather((word >> np.uint64(bit)) & _ONES)
+
+
+@kernel
+def from_plane(byte, bit):
+    """The inverse of `plane_of`; the other bits of the eight bytes are 0."""
+    return _SPREAD[byte] << np.uint64(bit)
+
+
+@kernel
 def pack(levels, planes, signs):
     """Returns how many levels are not 0, which is how many sign bits were written.
 
@@ -62,7 +74,7 @@ def pack(levels, planes, signs):
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
         moved, negative = np.uint64(0), gather(is_negative)
         for bit in range(planes.shape[0]):
-            plane = gather((magnitudes >> np.uint64(bit)) & _ONES)
+            plane = plane_of(magnitudes, bit)
             planes[bit, byte] = plane
             moved |= plane
         first, second = moved & _NIBBLE, moved >> _FOUR
@@ -111,7 +123,7 @@ def unpack(planes, signs, levels):
         for bit in range(planes.shape[0]):
             plane = planes[bit, byte]
             moved |= np.uint64(plane)
-            magnitudes |= _SPREAD[plane] << np.uint64(bit)
+            magnitudes |= from_plane(plane, bit)
         first, second = moved & _NIBBLE, moved >> _FOUR
         negative = _APART[(first << _FOUR) | (waiting & _NIBBLE)]
         waiting >>= _COUNT[first]
@@ -128,7 +140,7 @@ def split(symbols, planes):
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         for bit in range(planes.shape[0]):
-            planes[bit, byte] = gather((words[byte] >> np.uint64(bit)) & _ONES)
+            planes[bit, byte] = plane_of(words[byte], bit)
 
 
 @kernel
@@ -138,7 +150,7 @@ def unite(planes, symbols):
     for byte in range(words.size):
         word = np.uint64(0)
         for bit in range(planes.shape[0]):
-            word |= _SPREAD[planes[bit, byte]] << np.uint64(bit)
+            word |= from_plane(planes[bit, byte], bit)
         words[byte] = word
 
 

@@ -17,7 +17,8 @@ import math
 
 import numpy as np
 
-from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.bit_packing import from_plane, plane_of
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
@@ -27,7 +28,8 @@ REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magni
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _MIX_1, _MIX_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
 _SHIFT_1, _SHIFT_2, _SHIFT_3 = np.uint64(30), np.uint64(27), np.uint64(31)
-_SIXTEEN, _LOW_16 = np.uint64(16), np.uint64(0xFFFF)
+# A coordinate's two bits, in a byte of its own while a block is computed: loops over single bits do not vectorise.
+_POSITIVE, _OUTER = 1, 2
 
 
 @kernel
@@ -40,28 +42,25 @@ def quantise(momentum, blocks, key, codes, signs, outer):
     is NaN or above MAGNITUDE_MAX. signs, outer: uint8[n * BLOCK_BYTES], bit planes from the little end: whether the
     level is positive, and whether it is -S or S; 0 for blocks with code 0.
     """
+    momentum, words = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64)
+    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
+    eight_flags = flags.view(np.uint64)
     for n in range(blocks.size):
-        own = momentum[blocks[n] * BLOCK : (blocks[n] + 1) * BLOCK]
-        planes_at = n * BLOCK_BYTES
-        peak = largest_magnitude(own)
+        block, planes_at = blocks[n], n * BLOCK_BYTES
+        peak = largest_magnitude(momentum[block])
         codes[n] = scale_code(peak) if peak <= MAGNITUDE_MAX else 0
         if codes[n] == 0:
             signs[planes_at : planes_at + BLOCK_BYTES] = 0
             outer[planes_at : planes_at + BLOCK_BYTES] = 0
             continue
         per_step = 1.5 / RANGES[codes[n]]
-        word = np.uint64(0)
+        draw_block(key, block, words)
+        for c in range(BLOCK):
+            place = momentum[block, c] * per_step + dither(draws[c])  # k is its floor
+            flags[c] = _POSITIVE * (place >= 0.0) + _OUTER * ((place < -1.0) | (place >= 1.0))
         for byte in range(BLOCK_BYTES):
-            sign_bits, outer_bits = 0, 0
-            for bit in range(8):
-                if bit % 4 == 0:
-                    word = four_draws(key, blocks[n], byte * 2 + bit // 4)
-                k = math.floor(own[byte * 8 + bit] * per_step + dither(word))
-                word >>= _SIXTEEN
-                sign_bits |= (k >= 0) << bit
-                outer_bits |= (k < -1 or k > 0) << bit
-            signs[planes_at + byte] = sign_bits
-            outer[planes_at + byte] = outer_bits
+            signs[planes_at + byte] = plane_of(eight_flags[byte], 0)
+            outer[planes_at + byte] = plane_of(eight_flags[byte], 1)
 
 
 @kernel
@@ -77,24 +76,24 @@ def mix(momentum, blocks, key, codes, signs, outer):
     it, but only our own gradients increase its largest coordinate. Clipping costs nothing: exact momentum did as well
     with it as without.
     """
-    count = 0
+    momentum, words, count = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64), 0
+    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
+    eight_flags = flags.view(np.uint64)
     for n in range(blocks.size):
-        own = momentum[blocks[n] * BLOCK : (blocks[n] + 1) * BLOCK]
-        peak = largest_magnitude(own)
+        block, planes_at = blocks[n], n * BLOCK_BYTES
+        peak = largest_magnitude(momentum[block])
         scale = RANGES[codes[n]]
         if codes[n] == 0 or not peak <= MAGNITUDE_MAX or scale > REFUSE_MULTIPLE * peak:
             continue
         step = scale / 1.5
-        word = np.uint64(0)
+        draw_block(key, block, words)
+        for byte in range(BLOCK_BYTES):
+            eight_flags[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
         for c in range(BLOCK):
-            if c % 4 == 0:
-                word = four_draws(key, blocks[n], c // 4)
-            byte, bit = n * BLOCK_BYTES + (c >> 3), c & 7
-            level = 1.5 if (outer[byte] >> bit) & 1 else 0.5
-            given = step * ((level if (signs[byte] >> bit) & 1 else -level) - dither(word))
-            word >>= _SIXTEEN
-            middle = np.float32(0.5 * (own[c] + given))
-            own[c] = min(max(middle, -peak), peak) if own[c] != 0.0 else own[c]
+            own, level = momentum[block, c], 1.5 if flags[c] & _OUTER else 0.5
+            given = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
+            middle = np.float32(0.5 * (own + given))
+            momentum[block, c] = min(max(middle, -peak), peak) if own != 0.0 else own
         count += 1
     return count
 
@@ -106,6 +105,13 @@ def key_of(seed, draw):
 
 
 @kernel
+def draw_block(key, block, words):
+    """Overwrite words, uint64[BLOCK / 4], with the random bits of a block: a uint16 for each coordinate."""
+    for four in range(BLOCK // 4):
+        words[four] = four_draws(key, block, four)
+
+
+@kernel
 def four_draws(key, block, four):
     """64 random bits for the coordinates 4 four .. 4 four + 3 of a block: 16 each, the first one's lowest."""
     return mixed(key + np.uint64(block * (BLOCK // 4) + four) * _GOLDEN)
@@ -114,7 +120,7 @@ def four_draws(key, block, four):
 @kernel
 def dither(word):
     """The lowest 16 bits as a number between -1/2 and 1/2, with mean 0."""
-    return (np.float64(word & _LOW_16) + 0.5) / 65536.0 - 0.5
+    return (np.float64(np.uint16(word)) + 0.5) / 65536.0 - 0.5
 
 
 @kernel
@@ -139,7 +145,7 @@ def largest_magnitude(x):
     bits = x.view(np.int32)
     largest = np.int32(0)
     for c in range(bits.size):
-        largest = max(largest, bits[c] & np.int32(0x7FFFFFFF))
+        largest = np.int32(max(largest, np.int32(bits[c] & np.int32(0x7FFFFFFF))))
     return np.int32(largest).view(np.float32)
 
 
