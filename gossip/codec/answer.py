@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from gossip.codec.bits import bytes_for_bits, pack_bits, take_array, take_bits, take_quantised, take_range_codes
+from gossip.codec.bits import bytes_for_bits, pack_bits, take_bits, take_packed_bits, take_quantised, take_range_codes
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
 from gossip.codec.momentum import Momentum, momentum_parts, take_momentum
 from gossip.codec.offer import Offered
@@ -41,7 +41,7 @@ class Answer:
 
 def encode_answer(answer: Answer) -> Encoded:
     """Answer -> body."""
-    levels = answer.levels.reshape(-1, BLOCK)[~answer.failed].ravel()
+    levels = answer.levels.reshape(-1, BLOCK).compress(~answer.failed, axis=0).ravel()
     magnitudes, signs = np.empty((answer.bits - 1, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
     signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
     return join(
@@ -68,21 +68,18 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     reader, blocks_offered = Reader(body), offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, least=1)
-    if (~failed & (offered.range_codes == 0)).any():
+    if (lost := offered.lost) and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
-    coordinates = int(np.count_nonzero(~failed)) * BLOCK
-    magnitudes = np.empty((offered.bits - 1, coordinates // 8), np.uint8)
-    for bit, plane in enumerate(magnitudes):
-        plane[:] = take_array(reader, f"plane_{bit}", coordinates // 8, "u1")
-    nonzero = bit_packing.count_nonzero(magnitudes)
-    signs = take_array(reader, "signs", bytes_for_bits(nonzero), "u1")
-    if nonzero % 8 and signs[-1] >> (nonzero % 8):
-        raise malformed(f"signs: a bit beyond the {nonzero} expected is set")
-    copies = Copies(*take_quantised(reader, "copied", offered.lost)) if offered.lost else None
+    coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
+    planes = [reader.take(f"plane_{bit}", coordinates // 8) for bit in range(offered.bits - 1)]
+    magnitudes = np.frombuffer(bytearray().join(planes), np.uint8).reshape(len(planes), coordinates // 8)
+    signs = np.frombuffer(take_packed_bits(reader, "signs", bit_packing.count_nonzero(magnitudes)), np.uint8)
+    copies = Copies(*take_quantised(reader, "copied", lost)) if lost else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
-    mixed = np.empty(coordinates, np.int8)
-    bit_packing.unpack(magnitudes, signs, mixed)
-    levels = np.zeros((blocks_offered, BLOCK), np.int8)
-    levels[~failed] = mixed.reshape(-1, BLOCK)
-    return Answer(range_codes, failed, levels.ravel(), momentum, copies, offered.bits)
+    levels = np.empty(coordinates, np.int8)
+    bit_packing.unpack(magnitudes, signs, levels)
+    if coordinates < blocks_offered * BLOCK:
+        mixed, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
+        levels.reshape(-1, BLOCK)[~failed] = mixed.reshape(-1, BLOCK)
+    return Answer(range_codes, failed, levels, momentum, copies, offered.bits)

@@ -12,6 +12,8 @@ from gossip.kernels import bit_packing
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.ranges import RANGE_CODE_MAX
 
+_RANGE_CODES = bytes(range(RANGE_CODE_MAX + 1))
+
 
 def pack_bits(bits: np.ndarray) -> bytes:
     """bool[n] -> ceil(n / 8) bytes."""
@@ -20,11 +22,16 @@ def pack_bits(bits: np.ndarray) -> bytes:
 
 def take_bits(reader: Reader, kind: str, count: int) -> np.ndarray:
     """The next part as bool[count]. Raises PeerError, also for a set bit beyond count."""
-    packed = np.frombuffer(reader.take(kind, bytes_for_bits(count)), np.uint8)
-    bits = np.unpackbits(packed, bitorder="little").view(np.bool_)
-    if bits[count:].any():
+    packed = np.frombuffer(take_packed_bits(reader, kind, count), np.uint8)
+    return np.unpackbits(packed, count=count, bitorder="little").view(np.bool_)
+
+
+def take_packed_bits(reader: Reader, kind: str, count: int) -> bytearray:
+    """The next part as it is: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
+    packed = reader.take(kind, bytes_for_bits(count))
+    if count % 8 and packed[-1] >> (count % 8):
         raise malformed(f"{kind}: a bit beyond the {count} expected is set")
-    return bits[:count]
+    return packed
 
 
 def bytes_for_bits(count: int) -> int:
@@ -63,10 +70,10 @@ def take_array(reader: Reader, kind: str, count: int, dtype: str) -> np.ndarray:
 
 def take_range_codes(reader: Reader, count: int, least: int, kind: str = "ranges") -> np.ndarray:
     """The next part as uint8[count], least..RANGE_CODE_MAX. Raises PeerError for any other code."""
-    codes = take_array(reader, kind, count, "u1")
-    if codes.min() < least or codes.max() > RANGE_CODE_MAX:
-        raise malformed(f"{kind}: codes {codes.min()}..{codes.max()}, expected {least}..{RANGE_CODE_MAX}")
-    return codes
+    codes = reader.take(kind, count)
+    if codes.translate(None, _RANGE_CODES[least:]):  # what is left without the valid ones
+        raise malformed(f"{kind}: codes {min(codes)}..{max(codes)}, expected {least}..{RANGE_CODE_MAX}")
+    return np.frombuffer(codes, np.uint8)
 
 
 def take_quantised(reader: Reader, name: str, blocks: int) -> tuple[np.ndarray, np.ndarray]:

@@ -30,7 +30,9 @@ class Momentum:
 
     def only(self, chosen: np.ndarray) -> Momentum:
         """The momentum of the blocks for which chosen, bool[n], is true."""
-        signs, outer = (plane.reshape(-1, BLOCK_BYTES)[chosen].ravel() for plane in (self.signs, self.outer))
+        signs, outer = (
+            plane.reshape(-1, BLOCK_BYTES).compress(chosen, 0).ravel() for plane in (self.signs, self.outer)
+        )
         return Momentum(self.key, self.codes[chosen], signs, outer)
 
 

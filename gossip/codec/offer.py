@@ -50,7 +50,7 @@ class Offered:
     @property
     def lost(self) -> int:
         """How many blocks are lost, so that the offer asks for the peer's values."""
-        return int(np.count_nonzero(self.range_codes == 0))
+        return self.range_codes.tobytes().count(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,14 +88,14 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
     closed: bool[n_blocks], frozen blocks, which nobody may offer.
     """
     reader = Reader(body)
-    blocks = np.flatnonzero(take_bits(reader, "block_bitmap", n_blocks)).astype(np.int32)
+    blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0].astype(np.int32)
     most = offer_blocks_max(BITS[0], False)
     if not 0 < blocks.size <= most:
         raise malformed(f"{blocks.size} blocks offered, expected 1 to {most}")
-    if closed is not None and closed[blocks].any():
+    if closed is not None and np.count_nonzero(closed[blocks]):
         raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
     range_codes = take_range_codes(reader, blocks.size, least=0)
-    if (lost := np.count_nonzero(range_codes == 0)) > LOST_MAX:
+    if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
         raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
     bits, rest = divmod(8 * reader.next_bytes, blocks.size * BLOCK)

@@ -24,6 +24,7 @@ class Frozen:
         for row in segments:
             moves[row["start"] : row["end"]] = True
         self.blocks = np.asarray(~moves.reshape(-1, BLOCK).any(axis=1))
+        self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK  # numbers in blocks that may be offered
         still = np.flatnonzero(~moves[:dim])
         self._beside = still[~self.blocks[still // BLOCK]]
         edges = np.flatnonzero(np.diff(moves[:dim], prepend=True, append=True))
@@ -33,11 +34,6 @@ class Frozen:
     def any(self) -> bool:
         """Whether any parameter is frozen."""
         return bool(self._spans)
-
-    @property
-    def exchanged(self) -> int:
-        """How many numbers are in blocks that may be offered."""
-        return int(np.count_nonzero(~self.blocks)) * BLOCK
 
     def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
         """On leaving the context, restore the frozen numbers in blocks that are exchanged."""

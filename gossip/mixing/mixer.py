@@ -14,8 +14,9 @@ with Adam average its second moments in the same place.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -148,10 +149,10 @@ class Mixer:
         is_open = (self._drift >= 0.0) & ~self.frozen.blocks
         if skip_in_flight:
             is_open &= self._in_flight == 0
-        candidates = np.flatnonzero(is_open)
+        candidates = is_open.nonzero()[0]
         unreadable = self.unreadable.blocks()
         score[unreadable] = np.inf
-        wanted = int(np.ceil(fraction * self.frozen.exchanged / BLOCK))
+        wanted = math.ceil(fraction * self.frozen.exchanged / BLOCK)
         count = min(candidates.size, wanted, offer_blocks_max(bits, momentum is not None))
         if count == 0:
             return None
@@ -199,14 +200,14 @@ class Mixer:
             share = self._follow(x, update, ranges_before)
         self._answers += 1
         self.policy.learn(update, failed)
-        own, momentum_mixed = None, 0
-        if offer.momentum is not None and momentum is not None and share == 1.0 and not failed.all():
-            mixed = offer.blocks[~failed]
+        own, momentum_mixed, mixed = None, 0, _without(offer.blocks, failed)
+        if offer.momentum is not None and momentum is not None and share == 1.0 and mixed.size:
             own = self._quantised_momentum(momentum, mixed)
-            momentum_mixed = self._mix_momentum(momentum, mixed, offer.momentum.only(~failed))
-        self.unreadable.on_read_by(offer.blocks[~failed], peer)
+            given = offer.momentum if mixed.size == n else offer.momentum.only(~failed)
+            momentum_mixed = self._mix_momentum(momentum, mixed, given)
+        self.unreadable.on_read_by(mixed, peer)
         copies = self.unreadable.copies(x, offer)
-        statistics = self._record(offer.blocks, failed, momentum_mixed, *sums)
+        statistics = self._record(n, mixed, momentum_mixed, *sums)
         if statistics.failed < statistics.blocks and share == 1.0:
             self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
         return Answer(codes, failed, levels, own, copies, offer.bits), statistics
@@ -245,19 +246,21 @@ class Mixer:
         self._applied += 1
         self._applied_in_part += share < 1.0 and update.length > 0.0
         self.policy.learn(update, answer.failed)
-        asked, taken, failed = range_codes == ASKS_FOR_VALUES, np.zeros(0, np.int64), answer.failed.copy()
+        asked, taken, failed = range_codes == ASKS_FOR_VALUES, [], answer.failed
+        averaged = mixed = _without(blocks, failed)
         if answer.copies is not None and share == 1.0:
             with self.frozen.held(x, self.ref):
-                taken = self.unreadable.take(x, self.ref, self.ranges, blocks, answer, np.flatnonzero(asked))
-            failed[taken] = False
+                places = self.unreadable.take(x, self.ref, self.ranges, blocks, answer, np.flatnonzero(asked))
+            taken, failed = blocks[places].tolist(), failed.copy()
+            failed[places] = False
+            mixed = blocks[~failed]
         self.unreadable.on_failed(blocks[failed & ~asked], peer)
-        self.unreadable.on_read_by(blocks[~failed], peer)
+        self.unreadable.on_read_by(mixed, peer)
         self.unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
         momentum_mixed = 0
         if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
-            momentum_mixed = self._mix_momentum(momentum, blocks[~answer.failed], answer.momentum)
-        statistics = self._record(blocks, failed, momentum_mixed, sums[0] - taken.size, *sums[1:])
-        return replace(statistics, taken=tuple(blocks[taken].tolist()))
+            momentum_mixed = self._mix_momentum(momentum, averaged, answer.momentum)
+        return self._record(blocks.size, mixed, momentum_mixed, sums[0] - len(taken), *sums[1:], taken=tuple(taken))
 
     def _follow(self, x: np.ndarray, update: Update, ranges: np.ndarray) -> float:
         """Drop the part of an update to x that the policy does not allow. Returns the share that stays.
@@ -282,9 +285,10 @@ class Mixer:
 
     def give_up(self, blocks: np.ndarray) -> None:
         """Stop waiting for an answer about these blocks. Raises InvariantError if one is not in flight."""
-        if (self._in_flight[blocks] <= 0).any():
+        in_flight = self._in_flight[blocks]
+        if np.count_nonzero(in_flight) < blocks.size:
             raise InvariantError("giving up blocks that are not in flight")
-        self._in_flight[blocks] -= 1
+        self._in_flight[blocks] = in_flight - 1
 
     def fragment(self, x: np.ndarray, momentum: np.ndarray | None, index: int) -> Fragment | None:
         """Fragment `index` of our state, for a joining node; None if a number in it is above MAGNITUDE_MAX or NaN.
@@ -367,7 +371,8 @@ class Mixer:
             return
         known = self.ranges[self.ranges > 0.0]
         middle = known.size // 2
-        self._range_median = float(np.partition(known, middle)[middle]) if known.size else RANGE_FIRST
+        known.partition(middle)
+        self._range_median = float(known[middle]) if known.size else RANGE_FIRST
 
     def _finite(self, x: np.ndarray, blocks: np.ndarray) -> np.ndarray:
         """The chosen blocks that are finite now: the survey may have measured them some offers ago."""
@@ -396,30 +401,32 @@ class Mixer:
 
     def _record(
         self,
-        blocks: np.ndarray,
-        failed: np.ndarray,
+        offered: int,
+        mixed: np.ndarray,
         momentum_mixed: int,
         failures: int,
         refusals: int,
         gap_squares: float,
         squares: float,
         moved_squares: float,
+        taken: tuple[int, ...] = (),
     ) -> MixStatistics:
-        mixed = blocks[~failed]
+        """offered: how many blocks. mixed: int32, those of them that did not fail."""
         self._mixed_in[mixed], self._drift[mixed] = self._exchanges(), 0.0
-        self._blocks_mixed += blocks.size - failures
+        self._blocks_mixed += offered - failures
         self._blocks_failed += failures
         self._blocks_refused += refusals
         self._momentum_mixed += momentum_mixed
-        self._failed_share += _rate(self._exchanges()) * (failures / blocks.size - self._failed_share)
-        coordinates = max(1, blocks.size - failures) * BLOCK
+        self._failed_share += _rate(self._exchanges()) * (failures / offered - self._failed_share)
+        coordinates = max(1, offered - failures) * BLOCK
         return MixStatistics(
-            blocks=blocks.size,
+            blocks=offered,
             failed=failures,
             refused=refusals,
             displacement_rms=(moved_squares / coordinates) ** 0.5,
             relative_distance=(gap_squares / squares) ** 0.5 if squares > 0.0 else 0.0,
             momentum_mixed=momentum_mixed,
+            taken=taken,
         )
 
     def _exchanges(self) -> int:
@@ -449,6 +456,11 @@ def _update(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray,
     return Update(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
 
 
+def _without(blocks: np.ndarray, failed: np.ndarray) -> np.ndarray:
+    """The blocks that did not fail. Not a copy where none did."""
+    return blocks[~failed] if np.count_nonzero(failed) else blocks
+
+
 def _highest(score: np.ndarray, count: int) -> np.ndarray:
     """Indices of the `count` highest scores, ascending. score: float32, not negative, more than `count`.
 
@@ -458,7 +470,9 @@ def _highest(score: np.ndarray, count: int) -> np.ndarray:
     """
     if score.size <= SURVEYED_MAX:
         rest = score.size - count
-        return np.sort(np.argpartition(score, rest)[rest:])
+        is_taken = np.zeros(score.size, np.bool_)
+        is_taken[score.argpartition(rest)[rest:]] = True
+        return is_taken.nonzero()[0]
     keys = score.view(np.int32) >> 16
     from_above = np.cumsum(np.bincount(keys)[::-1])
     least = from_above.size - 1 - int(np.searchsorted(from_above, count))

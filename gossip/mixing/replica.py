@@ -137,7 +137,11 @@ class Replica:
         move them.
         """
         awaited = [self._offered[number].blocks for number in crossing if number in self._offered]
-        unmoved = np.isin(offer.blocks, np.concatenate(awaited)) if awaited else None
+        unmoved = None
+        if awaited:
+            is_awaited = np.zeros(self.mixer.n_blocks, np.bool_)
+            is_awaited[np.concatenate(awaited)] = True
+            unmoved = is_awaited[offer.blocks]
         return self.mixer.respond(self.x, offer, self._shared_momentum if with_momentum else None, unmoved, peer)
 
     def apply(self, exchange_id: int, answer: Answer, peer: bytes = b"?") -> MixStatistics:

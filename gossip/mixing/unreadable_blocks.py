@@ -40,7 +40,7 @@ class UnreadableBlocks:
 
     def on_read_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """`peer` and we could mix these blocks."""
-        if (doubted := blocks[self._failed_by[blocks] > 0]).size:
+        if (doubted := blocks.compress(self._failed_by.take(blocks))).size:
             reader = int.from_bytes(peer[:3])
             self.on_read(doubted[self._cleared_by[doubted] != reader])
             self._cleared_by[doubted] = reader
@@ -59,16 +59,16 @@ class UnreadableBlocks:
 
     def blocks(self) -> NDArray[np.int64]:
         """Lost blocks to ask for in the next offer: int64[at most LOST_MAX], ascending."""
-        return np.flatnonzero(self._is_lost(slice(None)))[:LOST_MAX]
+        return self._is_lost(slice(None)).nonzero()[0][:LOST_MAX]
 
     def copies(self, x: NDArray[np.float32], offer: Offer) -> Copies | None:
         """Our values of the blocks that a peer's offer asks for; None if it asks for none.
 
         A peak of 0 means that we have nothing to give: the block is lost here too, or not finite.
         """
-        blocks = offer.blocks[offer.range_codes == ASKS_FOR_VALUES]
-        if not blocks.size:
+        if ASKS_FOR_VALUES not in offer.range_codes.tobytes():
             return None
+        blocks = offer.blocks[offer.range_codes == ASKS_FOR_VALUES]
         peaks, levels = quantised(x.reshape(-1, BLOCK)[blocks].ravel())
         is_fit = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(blocks)
         return Copies(np.where(is_fit, peaks, np.float32(0)), levels * np.repeat(is_fit, BLOCK))

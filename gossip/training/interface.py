@@ -111,7 +111,6 @@ class AnyTrainer(Protocol):
 def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
     """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
-    recent = trainer.replica.mixer.statistics()
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     heterogeneity = trainer.are_data_alike, trainer.replica.mixer.policy.seems_non_iid
-    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, recent.relative_distance_recent, *heterogeneity)
+    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance, *heterogeneity)
