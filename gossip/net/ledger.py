@@ -46,7 +46,7 @@ def frame_bytes(size: int) -> int:
 
 def message_bytes(frames: Iterable[bytes]) -> int:
     """A whole message, as it goes over TCP; each of its frames is encrypted on its own."""
-    return sum(frame_bytes(len(frame)) for frame in frames)
+    return sum(map(frame_bytes, map(len, frames)))
 
 
 class Traffic(NamedTuple):

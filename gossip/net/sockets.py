@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import zmq
 from zmq.utils import z85
@@ -17,6 +17,9 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
 # So that a flood of messages, or of their parts, cannot keep `poll` from returning.
 MESSAGES_PER_READ_MAX, PARTS_PER_READ_MAX = 256, 4_096
+
+# Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
+_POLLIN, _LAST_FRAME, _MORE_FRAMES = int(zmq.POLLIN), int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _OPTIONS = {
     # Silence of 3 s ends a link: a partition is noticed within 4 s, instead of never.
@@ -59,11 +62,18 @@ def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
     """Hand a message to libzmq without waiting; False if its queue is full. A ROUTER may raise EHOSTUNREACH."""
     for _ in range(2):
         try:
-            to.send_multipart(frames, zmq.NOBLOCK)
+            for frame in frames[:-1]:
+                to.send(frame, _MORE_FRAMES)
+            to.send(frames[-1], _LAST_FRAME)
             return True
         except zmq.Again:
             to.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
     return False
+
+
+def _has_message(source: zmq.Socket) -> bool:
+    """Asking is several times cheaper than the exception of a `recv` that finds nothing."""
+    return bool(cast(int, source.get(zmq.EVENTS)) & _POLLIN)
 
 
 class Message(NamedTuple):
@@ -85,7 +95,7 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
     """
     parts = 0
     for _ in range(MESSAGES_PER_READ_MAX):
-        if parts > PARTS_PER_READ_MAX:
+        if parts > PARTS_PER_READ_MAX or not _has_message(source):
             return
         try:
             routing_id = source.recv(zmq.NOBLOCK) if is_routed else b""
@@ -104,7 +114,7 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
 
 def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
     """(event, value) for each event of a socket. The value is a file descriptor where the event has one."""
-    while True:
+    while _has_message(monitor):
         try:
             event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))
         except zmq.Again:

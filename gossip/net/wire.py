@@ -57,6 +57,12 @@ _KINDS: tuple[type[Message], ...] = (
     messages.Greetings,
 )
 _ABOUT_DATA = (messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest)
+_TRAFFIC_OF: dict[int, str] = {
+    PayloadKind.FRAGMENT: "state",
+    PayloadKind.WORK: "state",
+    PayloadKind.PIECE: "data",
+    PayloadKind.SHARED: "data",
+}
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
 _FIELDS = {
     kind: {field.name: field.default for field in dataclasses.fields(kind) if field.init}
@@ -171,13 +177,7 @@ def kind_of_message(message: Message) -> str:
 
 
 def kind_of_payload(kind: int) -> str:
-    kinds = {
-        PayloadKind.FRAGMENT: "state",
-        PayloadKind.WORK: "state",
-        PayloadKind.PIECE: "data",
-        PayloadKind.SHARED: "data",
-    }
-    return kinds.get(PayloadKind(kind), "exchange")
+    return _TRAFFIC_OF.get(kind, "exchange")
 
 
 _PAYLOADS = {bytes([kind]): kind_of_payload(kind) for kind in PayloadKind}
