@@ -54,7 +54,9 @@ class MainLoop:
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
         stages = EffectStages(trainer, ledger.record_gain, save)
-        self.workers = LiveWorkers(trainer, stages, experiment.exchange.every_steps_first, self._post)
+        self.workers = LiveWorkers(
+            trainer, stages, experiment.exchange.every_steps_first, self._inbox.put, transport.wake
+        )
         settings = run_settings(experiment, replica.fragments)
         is_loop = bool(experiment.model.torch)
         if not replica.shares_momentum:

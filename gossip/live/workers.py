@@ -3,6 +3,10 @@
 The trainer's thread owns the parameters. Between two steps it does the jobs in its mailbox, and it waits there only
 while training is stopped. Jobs of an exchange need not wait for the end of a long step. Kernels release the GIL, so the
 codec thread and the network run beside them.
+
+An exchange of a small model costs little arithmetic. Most of its time goes into waking threads whose code has left the
+CPU's caches during the last step. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main
+loop once for all that it has done between two steps.
 """
 
 from __future__ import annotations
@@ -22,24 +26,35 @@ from gossip.training.effect_stages import EffectStages, Stage, Where, ends_here
 from gossip.training.interface import AnyTrainer
 
 SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
+SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
 
 _Job = Callable[[], None]
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
 class LiveWorkers:
-    """The engine's Workers port. `deliver` is called on all three threads, so it must be thread-safe."""
+    """The engine's Workers port. `deliver` and `wake` are called on all three threads, so they must be thread-safe."""
 
     def __init__(
-        self, trainer: AnyTrainer, work: EffectStages, every_steps: int, deliver: Callable[[ev.Input], None]
+        self,
+        trainer: AnyTrainer,
+        work: EffectStages,
+        every_steps: int,
+        deliver: Callable[[ev.Input], None],
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
-        """every_steps: between two exchanges, until the core has measured how long steps take."""
+        """every_steps: between two exchanges, until the core has measured how long steps take.
+
+        deliver: queues an answer. wake: has the queue read; it follows each answer, or several in quick succession.
+        """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
         self.is_still_saving = False  # after `close`: the disk took too long
         self.has_diverged = False  # the loss was not finite: training stopped by itself
         self._trainer = trainer
         self._work = work
-        self._deliver = deliver
+        self._deliver, self._wake = deliver, wake
+        self._is_wake_due = False  # only the trainer's thread uses this
+        self._is_small = trainer.replica.x.size <= SMALL_MODEL_MAX
         self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in Where}
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
         trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
@@ -60,12 +75,12 @@ class LiveWorkers:
             self._post(Where.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
             self._post(Where.TRAINER, self._stop)
+        elif not isinstance(effect, _EXCHANGES):
+            self._advance(self._work.chain(effect), None, self._post)
+        elif self._is_small:
+            self._post_exchange(Where.TRAINER, partial(self._exchange_in_place, self._work.chain(effect)))
         else:
-            chain = self._work.chain(effect)
-            if isinstance(effect, _EXCHANGES):
-                self._advance([self._metered(stage) for stage in chain], None, self._post_exchange)
-            else:
-                self._advance(chain, None, self._post)
+            self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
     def on_saver(self, job: _Job) -> None:
         """Run a job on the thread that writes to the disk. It must not raise."""
@@ -91,10 +106,14 @@ class LiveWorkers:
     def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
         """Post the next stage of a chain to its thread, or deliver the chain's answer."""
         if ends_here(value):
-            self._deliver(value)
+            self._answer(value)
         elif stages:
             stage, *rest = stages
             post(stage.where, lambda: self._advance(rest, stage.work(value), post))
+
+    def _answer(self, event: ev.Input) -> None:
+        self._deliver(event)
+        self._wake()
 
     def _metered(self, stage: Stage) -> Stage:
         """The same stage, with its CPU time measured."""
@@ -131,6 +150,7 @@ class LiveWorkers:
         """Do the waiting jobs of exchanges. The trainer calls this within a long step, on its own thread."""
         while self._exchange_jobs:
             self._exchange_jobs.popleft()()
+        self._wake_if_due()
 
     # -- The trainer's thread ------------------------------------------------------------------------
 
@@ -138,18 +158,46 @@ class LiveWorkers:
         flush_denormals()
         mailbox, trainer = self._mailboxes[Where.TRAINER], self._trainer
         while True:
-            if not self._is_stepping or not mailbox.empty():
-                job = mailbox.get()
-                if job is None:
-                    return
-                with trainer.lock:
-                    job()
-                while self._exchange_jobs and self._exchange_jobs[0].is_done:
-                    self._exchange_jobs.popleft()
-            elif (report := trainer.advance()) is not None:
-                if isinstance(report, ev.TrainingFailed):
-                    self._is_stepping, self.has_diverged = False, True
-                self._deliver(report)
+            if mailbox.empty():
+                self._wake_if_due()
+                if self._is_stepping:
+                    self._step()
+                    continue
+            job = mailbox.get()
+            if not isinstance(job, _Once):  # any other job may take long
+                self._wake_if_due()
+            if job is None:
+                return
+            with trainer.lock:
+                job()
+            while self._exchange_jobs and self._exchange_jobs[0].is_done:
+                self._exchange_jobs.popleft()
+
+    def _step(self) -> None:
+        if (report := self._trainer.advance()) is not None:
+            if isinstance(report, ev.TrainingFailed):
+                self._is_stepping, self.has_diverged = False, True
+            self._answer_soon(report)
+
+    def _exchange_in_place(self, stages: list[Stage]) -> None:
+        """Run all stages of an exchange's effect, whatever thread they name."""
+        began = time.thread_time()
+        value: Any = None
+        for stage in stages:
+            if ends_here(value := stage.work(value)):
+                break
+        self._trainer.exchange_cpu.trainer_s += time.thread_time() - began
+        self._answer_soon(value)
+
+    def _answer_soon(self, event: ev.Input) -> None:
+        """Deliver an answer. The main loop is woken when no further job of an exchange is next."""
+        self._deliver(event)
+        self._is_wake_due = True
+
+    def _wake_if_due(self) -> None:
+        if self._is_wake_due:
+            self._is_wake_due = False
+            self._wake()
 
     def _start(self, ramp_steps: int) -> None:
         self._trainer.begin(ramp_steps)
@@ -157,7 +205,7 @@ class LiveWorkers:
 
     def _stop(self) -> None:
         self._is_stepping = False
-        self._deliver(self._trainer.pause())  # the steps since the last report count too
+        self._answer(self._trainer.pause())  # the steps since the last report count too
 
     # -- The other threads ---------------------------------------------------------------------------
 
@@ -171,7 +219,7 @@ class LiveWorkers:
             run()
         except BaseException as error:  # the main loop raises it: on this thread nobody would see it
             self.failure = error
-            self._deliver(ev.Tick())
+            self._answer(ev.Tick())
 
 
 class _Once:

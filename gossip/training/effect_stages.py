@@ -5,8 +5,8 @@
                whose blocks may then be a few steps apart.
     SAVER      writes checkpoints to disk.
 
-A live node has one thread for each; the simulator runs the same stages one after the other. The last stage returns the
-input that answers the effect.
+A live node has one thread for each, but runs all stages of a small model's exchanges on the trainer's. The simulator
+runs the same stages one after the other. The last stage returns the input that answers the effect.
 """
 
 from __future__ import annotations

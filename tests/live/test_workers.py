@@ -12,15 +12,17 @@ import pytest
 
 from gossip.data.store import load_dataset
 from gossip.kernels.denormals import IS_X86
-from gossip.live.workers import LiveWorkers
+from gossip.live.workers import SMALL_MODEL_MAX, LiveWorkers
 from gossip.models.model import build_model
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.spec import load
 from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 WITHIN_S = 30.0
+PEER = b"p" * 32
 
 
 def make_trainer(order_seed: int = 1) -> Trainer:
@@ -31,16 +33,32 @@ def make_trainer(order_seed: int = 1) -> Trainer:
 
 
 class Loop:
-    """The engine's side: takes what the workers deliver."""
+    """The engine's side: takes what the workers deliver, but only when they wake it."""
 
     def __init__(self, trainer: Trainer, every_steps: int = 2) -> None:
         self.inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-        self.workers = LiveWorkers(trainer, EffectStages(trainer), every_steps, self.inbox.put)
+        self.wakes = 0
+        self._delivered: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
+        self._waking = threading.Lock()
+        self.workers = LiveWorkers(trainer, EffectStages(trainer), every_steps, self._delivered.put, self._wake)
+
+    def _wake(self) -> None:
+        with self._waking:
+            self.wakes += 1
+            for event in iter_now(self._delivered):
+                self.inbox.put(event)
 
     def wait_for(self, kind: type) -> Any:
         while not isinstance(event := self.inbox.get(timeout=WITHIN_S), kind):
             pass
         return event
+
+
+@pytest.fixture(params=[SMALL_MODEL_MAX, 0], ids=["small model", "large model"])
+def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Whether LeNet counts as a small model."""
+    monkeypatch.setattr("gossip.live.workers.SMALL_MODEL_MAX", request.param)
+    return request.param > 0
 
 
 def test_steps_are_reported_and_stop_when_told() -> None:
@@ -86,6 +104,49 @@ def test_what_is_asked_between_steps_is_answered_while_training_goes_on() -> Non
     loop.workers.close()
 
 
+def test_only_a_large_model_s_exchanges_use_the_codec_thread(is_small: bool) -> None:
+    """Either way both models meet in the middle, and a malformed body ends its chain before anything is mixed."""
+    ours, theirs = make_trainer(order_seed=1), make_trainer(order_seed=2)
+    for seed, trainer in enumerate((ours, theirs)):
+        trainer.x += np.random.default_rng(seed).uniform(-0.01, 0.01, trainer.x.size)
+    distance = np.linalg.norm(ours.x - theirs.x)
+    we, they = Loop(ours), Loop(theirs)
+    we.workers.submit(ev.PickBlocks(7, 1.0, False))
+    offer, header = we.wait_for(ev.OfferReady).body, Header(PayloadKind.OFFER, 0, 7, 5)
+    they.workers.submit(ev.Respond(PEER, header, offer[:-1]))
+    assert they.wait_for(ev.PayloadUnreadable).code == "DECODE_FAILED"
+    they.workers.submit(ev.Respond(PEER, header, offer))
+    we.workers.submit(ev.Apply(PEER, Header(PayloadKind.ANSWER, 0, 7, 5), they.wait_for(ev.AnswerReady).body))
+    assert we.wait_for(ev.Mixed).exchange_id == 7
+    for trainer, loop in ((ours, we), (theirs, they)):
+        loop.workers.close()
+        assert trainer.exchange_cpu.trainer_s > 0
+        assert (trainer.exchange_cpu.codec_s == 0) == is_small
+    assert np.linalg.norm(ours.x - theirs.x) < distance / 2
+
+
+def test_answers_in_a_row_wake_the_loop_once_and_before_a_long_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each wake-up costs about as much as the arithmetic of a small exchange. But no answer waits for an evaluation."""
+    trainer = make_trainer()
+    loop = Loop(trainer)
+    turns, evaluate = threading.Semaphore(0), trainer.evaluate
+
+    def long_evaluation(*, full: bool) -> Any:
+        turns.acquire(timeout=2 * WITHIN_S)
+        return evaluate(full=full)
+
+    monkeypatch.setattr(trainer, "evaluate", long_evaluation)
+    offers = [ev.PickBlocks(number, 0.25, False) for number in (7, 8, 9)]
+    for effect in (ev.Evaluate(full=False), *offers, ev.Evaluate(full=False)):
+        loop.workers.submit(effect)
+    turns.release()
+    assert [loop.wait_for(ev.OfferReady).exchange_id for _ in offers] == [7, 8, 9]
+    assert loop.wakes == 2, "for the first evaluation, and for the three offers"
+    turns.release()
+    loop.workers.close()
+
+
+@pytest.mark.usefixtures("is_small")
 def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 125 million parameters one takes 0.2 s, and an exchange would wait for three of them."""
     trainer = make_trainer()
@@ -125,7 +186,7 @@ def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
     assert loop.workers.has_diverged
     loop.workers.submit(ev.PickBlocks(1, 1.0, False))
     assert loop.wait_for(ev.OfferReady).body is None
-    loop.workers.submit(ev.ReadFragment(b"p" * 32, 0))
+    loop.workers.submit(ev.ReadFragment(PEER, 0))
     assert loop.wait_for(ev.FragmentReady).body is None
     loop.workers.submit(ev.SaveCheckpoint({}))
     assert loop.wait_for(ev.CheckpointFailed).kind == "NOT_FINITE"
