@@ -207,7 +207,7 @@ class Mixer:
             momentum_mixed = self._mix_momentum(momentum, mixed, given)
         self.unreadable.on_read_by(mixed, peer)
         copies = self.unreadable.copies(x, offer)
-        statistics = self._record(n, mixed, momentum_mixed, *sums)
+        statistics = self._record(n, mixed, momentum_mixed, (), *sums)
         if statistics.failed < statistics.blocks and share == 1.0:
             self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
         return Answer(codes, failed, levels, own, copies, offer.bits), statistics
@@ -260,7 +260,7 @@ class Mixer:
         momentum_mixed = 0
         if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
             momentum_mixed = self._mix_momentum(momentum, averaged, answer.momentum)
-        return self._record(blocks.size, mixed, momentum_mixed, sums[0] - len(taken), *sums[1:], taken=tuple(taken))
+        return self._record(blocks.size, mixed, momentum_mixed, tuple(taken), sums[0] - len(taken), *sums[1:])
 
     def _follow(self, x: np.ndarray, update: Update, ranges: np.ndarray) -> float:
         """Drop the part of an update to x that the policy does not allow. Returns the share that stays.
@@ -404,12 +404,12 @@ class Mixer:
         offered: int,
         mixed: np.ndarray,
         momentum_mixed: int,
+        taken: tuple[int, ...],
         failures: int,
         refusals: int,
         gap_squares: float,
         squares: float,
         moved_squares: float,
-        taken: tuple[int, ...] = (),
     ) -> MixStatistics:
         """offered: how many blocks. mixed: int32, those of them that did not fail."""
         self._mixed_in[mixed], self._drift[mixed] = self._exchanges(), 0.0
