@@ -248,6 +248,7 @@ def _answers(effect: ev.Effect) -> list[ev.Input]:
     return []
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.booleans(), st.lists(happenings, max_size=25))
 def test_no_peer_can_stop_a_node(is_joiner: bool, story: list[Any]) -> None:

@@ -164,6 +164,7 @@ def test_a_name_that_is_no_text_hides_no_event(tmp_path: Path) -> None:
     assert run.history().nodes["n0"].figures["step"] == 10
 
 
+@pytest.mark.slow
 def test_a_long_log_tells_the_present_exactly(tmp_path: Path) -> None:
     """Of its millions of statuses few are read: the last one of each node among them, also of one killed long ago."""
     killed_at = 10_000
@@ -175,6 +176,7 @@ def test_a_long_log_tells_the_present_exactly(tmp_path: Path) -> None:
     assert nodes["n1"].state == "killed" and len(nodes["n0"].statuses) < 4_000
 
 
+@pytest.mark.slow
 def test_the_present_of_a_long_log_is_told_by_few_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip status` of a run that is over took seconds: it parsed every evaluation, for curves that it never shows.
 

@@ -111,6 +111,7 @@ def test_no_host_at_all() -> None:
         parse_hostfile("# nobody yet\n", "hosts")
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_nothing_in_a_hostfile_becomes_an_option_or_a_command(text: str) -> None:
     """Whatever stands there either is refused or is one plain word after `--` on ssh's command line."""

@@ -233,6 +233,7 @@ def lives(run: Path, **fields: Any) -> None:
     (run.parent / "process.json").write_text(json.dumps(record))
 
 
+@pytest.mark.slow
 def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) -> None:
     """Events only grow, and a copy that was cut off goes on where it ended; keys and logs stay where they are."""
     ssh, folder = connect(), tmp_path / "got"

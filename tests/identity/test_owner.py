@@ -116,6 +116,7 @@ def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str
     return text.decode(), process.wait()
 
 
+@pytest.mark.slow
 def test_a_whole_swarm_is_stopped_after_a_question(stop_it: list[str]) -> None:
     """`gossip stop RUN` ends one node and `gossip stop --run RUN` everybody's run: the two are easily confused."""
     for answer in ("\n", "n\n"):

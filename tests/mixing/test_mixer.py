@@ -332,6 +332,7 @@ def test_a_swarm_survives_the_loss_of_every_fifth_answer() -> None:
     assert swarm.error() < 0.2
 
 
+@pytest.mark.slow
 def test_disagreement_follows_the_learning_rate_down() -> None:
     distances = []
     for rate in (0.1, 0.01):

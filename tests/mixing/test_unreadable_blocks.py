@@ -103,6 +103,7 @@ def test_a_pair_finds_together_by_itself(share: float) -> None:
     assert np.abs(one.x - other.x).max() < 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_one_liar_never_makes_us_take_a_block(seed: int) -> None:
     """It fails whatever it is offered, so often that honest failures beside its own are to be expected."""

@@ -136,6 +136,7 @@ def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, mon
     assert 0.2 <= time.monotonic() - began < BUSY_S
 
 
+@pytest.mark.slow
 def test_trying_an_address_tells_who_is_there_and_makes_no_link(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

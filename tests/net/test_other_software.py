@@ -154,6 +154,7 @@ poll_until(lambda: node.is_up(member.key), node, member)
 """
 
 
+@pytest.mark.slow
 def test_a_link_local_address_is_dialed_through_our_own_interface() -> None:
     """It means nothing without one, and each machine calls its own by another name. Played on a loopback of our own."""
     play_in_own_network("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)

@@ -142,6 +142,7 @@ def test_a_speed_of_one_stays_a_speed_with_the_built_in_trainer() -> None:
     assert me.node.membership.members[KEY].status == update(speed=1).status
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(all_messages)
 def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:

@@ -25,6 +25,7 @@ FULL = msg.Update(
 )
 
 
+@pytest.mark.slow
 @given(all_messages)
 def test_every_message_comes_back_as_it_was(message: msg.Message) -> None:
     """Also for the ledger, which the receiver fills from the frame's first bytes and the sender from the message."""
@@ -41,6 +42,7 @@ def _decodes_or_is_refused(frame: bytes) -> None:
         assert len(str(error)) < 400, "what a peer sent must not fill our log"
 
 
+@pytest.mark.slow
 @given(all_messages, st.data())
 def test_damaged_frames_are_refused_by_name(message: msg.Message, data: st.DataObject) -> None:
     """Cut anywhere, or with any one bit flipped, a frame decodes or raises PeerError: no third way."""

@@ -6,6 +6,7 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
 from processes import wait_until
 
 from gossip.process.processes import (
@@ -37,6 +38,7 @@ def test_a_record_means_one_process_and_no_later_one() -> None:
     process.wait()
 
 
+@pytest.mark.slow
 def test_only_who_does_not_leave_is_killed(tmp_path: Path) -> None:
     """What is given to a process stands in no list of processes, and its last words can be read."""
     log = tmp_path / "log"

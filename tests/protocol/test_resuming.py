@@ -105,6 +105,7 @@ def test_a_clock_that_leaps_to_the_swarms_does_not_hide_it() -> None:
     assert back.progress.fraction > 0.74
 
 
+@pytest.mark.slow
 @given(saved=st.lists(st.integers(1, TOTAL - 1), min_size=2, max_size=6), draw=st.randoms(use_true_random=False))
 def test_of_those_that_come_back_together_one_at_least_goes_on(saved: list[int], draw: random.Random) -> None:
     """If each waited for another's state, nobody would have one to give. Reports travel in any order, and are late."""

@@ -89,6 +89,7 @@ def test_a_command_never_touches_the_runs_own_model(tmp_path: Path) -> None:
     assert (bench.run.load_model(MODEL) == 9).all()
 
 
+@pytest.mark.slow
 def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
     """Nor does what it started: the pipe that they all hold ends with the last of them."""
     pipe = tmp_path / "pipe"
@@ -103,6 +104,7 @@ def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
     assert bench.said.empty(), "whoever waited tells"
 
 
+@pytest.mark.slow
 def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> None:
     """A run that is over waits for minutes where a copy needs them, and Ctrl-C still counts while it does."""
     bench = Bench(tmp_path, "sh -c 'sleep 120; true' {file}")

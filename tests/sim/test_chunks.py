@@ -97,6 +97,7 @@ class Scene:
         return self.swarm.world.now() - began
 
 
+@pytest.mark.slow
 def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that() -> None:
     """Each chunk is fetched by one of them, and the others get it from there."""
     scene = Scene(are_divided=False)

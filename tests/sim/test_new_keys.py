@@ -129,6 +129,7 @@ def test_whoever_joined_the_other_half_of_a_split_with_an_old_ticket_is_sent_awa
     assert all(are_linked(a, b) for a in honest for b in honest if a is not b)
 
 
+@pytest.mark.slow
 def test_a_ban_in_each_half_of_a_split_leaves_one_key() -> None:
     """The later one. Neither of the banned ones has it."""
     swarm = swarm_of(8)

@@ -229,6 +229,7 @@ def test_a_banned_node_ends_and_the_others_go_on() -> None:
     assert all(banned.key in node.node.membership.banned for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_a_changed_program_that_ignores_its_ban_is_left_alone() -> None:
     """It dials on and on. Nobody keeps a link with it, exchanges, or gives it a model, and newcomers do not either."""
     swarm = swarm_of(5)

@@ -185,6 +185,7 @@ class _Good(IdleWorkers):
         return ev.Evaluated(min(1.0, 0.5 + 0.05 * self.evaluations), 1.0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("good", "is_ended"), [(2, False), (3, True)])
 def test_accuracy_ends_a_run_where_most_have_it(good: int, is_ended: bool) -> None:
     """Two of four that reached the target do not end it for the other two; three do, for all."""
@@ -214,6 +215,7 @@ def test_a_plateau_ends_a_run() -> None:
     assert ends(swarm)[0] <= {"the run is over: 5 evaluations without progress", FOLLOWED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["pause", "kill"])
 def test_nobody_waits_long_for_one_that_stands_still_at_the_end(trouble: str) -> None:
     """It is stopped in its last steps, and its neighbours notice at most eight seconds of it."""

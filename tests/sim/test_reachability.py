@@ -101,6 +101,7 @@ def test_a_link_that_came_in_is_proof_enough() -> None:
     assert not any(node.said("dial_back_refused") for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_nobody_can_have_us_knock_at_a_third_ones_door() -> None:
     """Only what the asker says of itself is tried, a few at a time and a few a minute."""
     swarm, odd = with_one(",".join(f"odd:{port}" for port in range(1, 5)))

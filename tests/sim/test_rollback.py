@@ -46,6 +46,7 @@ def clock_of(node: SimNode) -> float:
     return node.node.progress.reading[0]
 
 
+@pytest.mark.slow
 def test_all_members_go_back_with_the_swarms_clock() -> None:
     """Each from its own checkpoint. The clock, which otherwise never goes back, agrees with what they have done."""
     swarm = swarm_of(6)

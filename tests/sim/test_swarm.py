@@ -312,6 +312,7 @@ class _CountingWorkers(IdleWorkers):
         super().submit(effect)
 
 
+@pytest.mark.slow
 def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
     """One payload in five vanishes: everybody steps on, and every exchange begun is accounted for."""
     swarm = SimSwarm(SEED, network=NetworkModel(loss=0.2))
@@ -337,6 +338,7 @@ def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
         assert node.said("status")[-1]["step"] > 3_800
 
 
+@pytest.mark.slow
 def test_the_swarms_clock_is_the_same_everywhere() -> None:
     """Learning rates follow the samples of all, the dead and the latecomers included."""
     swarm = swarm_of(5)

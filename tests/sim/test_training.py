@@ -157,6 +157,7 @@ def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
     assert all(trainer.replica.mixer.statistics().momentum_mixed == 0 for trainer in play.trainers.values())
 
 
+@pytest.mark.slow
 def test_momentum_travels_through_whole_nodes() -> None:
     """With a short period, "auto" averages it while there are steps to come, and not in the last rounds."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)

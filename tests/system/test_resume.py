@@ -45,6 +45,7 @@ def kill(process: GossipProcess) -> None:
     process.process.wait()
 
 
+@pytest.mark.slow
 def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """With nothing but the folder: same key, same address, higher incarnation, steps and clock that only grow.
 

@@ -69,6 +69,7 @@ print(compiled)
 """
 
 
+@pytest.mark.slow
 def test_a_run_compiles_nothing_that_warm_up_left() -> None:
     """Else a node would stall silently for seconds, at its start or in its first exchange."""
     run = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)

@@ -166,6 +166,7 @@ def test_the_page_is_small_and_whole() -> None:
             assert "innerHTML" not in text, f"{path}: text of runs must stay text"
 
 
+@pytest.mark.slow
 def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
     """Some of its statuses, and everything else that matters."""
     lines = [json.dumps({"t": float(number), "node": f"n{number % 5}", **status(step=number)}, separators=(",", ":"))
@@ -275,6 +276,7 @@ def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
     assert told == ["sick: training may be going wrong"]
 
 
+@pytest.mark.slow
 def test_messages_go_where_apprise_sends_them() -> None:
     """Here to a web server of this test, as JSON."""
     told: list[dict[str, Any]] = []

@@ -65,6 +65,7 @@ def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_pa
     assert asked == [run.path, other.path]
 
 
+@pytest.mark.slow
 def test_a_page_gets_its_answer_from_another_process(run: RunFolder) -> None:
     """The first poll begins the work, and later ones find it done."""
     examiner = Examiner()
@@ -95,6 +96,7 @@ def test_data_of_another_machine_are_neither_shown_nor_fetched(tmp_path: Path, m
     assert not (tmp_path / "empty").exists()
 
 
+@pytest.mark.slow
 def test_a_damaged_model_is_said_to_be_one(run: RunFolder) -> None:
     run.model.write_bytes(run.model.read_bytes()[:-9])
     assert "truncated" in wait_for_answer(Examiner(), run.path)["said"]

@@ -90,6 +90,7 @@ def test_a_grid_takes_no_range_and_has_an_end() -> None:
         grid({"train.batch": list(range(1, 102)), "train.samples": list(range(1, 102))})
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.integers(1, 20), st.integers(1, 20))
 def test_more_draws_begin_with_the_same_ones(seed: int, few: int, more: int) -> None:
     """So that a sweep can be widened without training anything twice."""
