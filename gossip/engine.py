@@ -120,7 +120,8 @@ class Engine:
             ev.Finish: self._finish,
             **dict.fromkeys(
                 (
-                    ev.StartTraining, ev.StopTraining, ev.SetProgress, ev.SetLearningRate, ev.SetPeriod, ev.SetBatch,
+                    ev.StartTraining, ev.StopTraining, ev.SetProgress, ev.SetLearningRate, ev.SetRateScale,
+                    ev.SetPeriod, ev.SetBatch,
                     ev.PickBlocks, ev.Respond, ev.Apply, ev.GiveUp, ev.Forget, ev.ReadFragment, ev.LoadFragment,
                     ev.CompareDonors, ev.TakeFragments, ev.DropFragments, ev.Evaluate,
                     ev.TakeShared, ev.ShowWork,

@@ -100,11 +100,13 @@ def lr_find(
     if found.rate is None:
         raise GossipError(f"{spec}: {found.reason}")
     click.echo(f"learning_rate = {found.rate:.2g}   # {found.reason}")
+    click.echo('scaling = "members"   # that rate is for one node; a swarm raises it by itself')
     if as_json:
         click.echo(
             strict_json(
                 {
                     "learning_rate": found.rate,
+                    "scaling": "members",
                     "reason": found.reason,
                     "steepest": found.steepest,
                     "diverged_at": curve.diverged_at,

@@ -224,6 +224,7 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
 
     FOLDER is the folder of the sweep. OUT is a copy of the swept experiment file, comments included, with the settings
     of the best trial, or of --trial. The sweep's --sample is left out: OUT trains on all the data that the file names.
+    Trials run on one node, so OUT gets scaling = "members" unless the file has that key.
     """
     from gossip.apps.sweep.folder import read_folder
     from gossip.apps.sweep.promote import promoted
@@ -241,7 +242,7 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
         raise SpecError(f"--trial {trial}: this sweep has trials 1 to {len(rows)}")
     if out.exists():
         raise SpecError(f"{out}: exists already; choose another name, or remove it")
-    text, has_comments = promoted(sweep_folder.base, chosen.point, out)
+    text, has_comments = promoted(sweep_folder.base, chosen.point, out, adds_scaling=sweep_folder.adds_scaling)
     judged = f"{chosen.accuracy:.2%} on validation samples" if chosen.accuracy is not None else chosen.state
     head = f"# Trial {chosen.number} of {folder}: {values_of(chosen.point)}; {judged}.\n"
     try:

@@ -30,7 +30,8 @@ from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
 COPY_SHARE = 0.02  # of the loop's time that copying may take
-COPY_SHARE_NON_IID = 0.15  # the same where data are non-IID: then exchanges are as frequent as the pace asks for
+# The same where data are non-IID, or the learning rate is scaled: then exchanges are as frequent as the pace asks for.
+COPY_SHARE_DENSE = 0.15
 COPY_AT_ONCE = 0.25  # of an ordinary step: copying never makes a step longer than that, but by one piece
 PAUSE_TIMES = 5.0  # copying that takes so many times as long as usual was interrupted
 SQUARES_EVERY = 6  # copies of the model to one of Adam's second moments, which change slowly
@@ -103,6 +104,7 @@ class ExternalTrainer:
         self.may_step = threading.Event()
         self.is_over: Callable[[], bool] = lambda: False
         self.is_alone = True
+        self.scales_rate = False  # the swarm's learning rate grows with its members
         self.period = 1  # steps between two copies, as the node's pace asks
         self.exchange_cpu = ExchangeCpu()
         self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
@@ -114,7 +116,11 @@ class ExternalTrainer:
         self._counted, self._counting = steps, threading.Condition()  # steps that are in the swarm's progress
         self.loss, self.accuracy = 0.0, -1.0  # as the user told them last
         self.longest_gap_s = 0.0
-        self.batch, self.learning_rate = 1, 0.0  # the user's own: what the core sets here changes nothing
+        self.batch, self.learning_rate, self.rate_scale = (
+            1,
+            0.0,
+            1.0,
+        )  # the user's own: what the core sets here changes nothing
         self._is_received = False  # x is the swarm's: it replaces the model
         self._stepped_at = self._fresh_at_s = time.monotonic()
         self.step_s = self._copy_s = 0.0  # an ordinary step, and ordinary copying after one, smoothed
@@ -176,7 +182,7 @@ class ExternalTrainer:
         self.steps += 1
         self.longest_gap_s = max(self.longest_gap_s, gap)
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
-        share = COPY_SHARE_NON_IID if self.policy.seems_non_iid else COPY_SHARE
+        share = COPY_SHARE_DENSE if self.policy.seems_non_iid or self.scales_rate else COPY_SHARE
         self._credit_s = min(self._credit_s + share * gap, COPY_AT_ONCE * self.step_s)
         if self.steps >= self._tell_at:
             self.news.set()

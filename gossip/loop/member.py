@@ -35,12 +35,20 @@ class LoopMember:
     """
 
     def __init__(
-        self, model: UserModel, options: LoopOptions, steps: int, name: str, before: SavedMember | None = None
+        self,
+        model: UserModel,
+        options: LoopOptions,
+        steps: int,
+        name: str,
+        before: SavedMember | None = None,
+        scaling: str = "none",
     ) -> None:
-        """steps, name: of a new swarm. before: as which this very model has left a swarm. Raises GossipError.
+        """steps, name, scaling: of a new swarm. before: as which this very model has left a swarm. Raises GossipError.
 
         Where the run's folder is that of an unfinished run, the member of that run comes back.
         """
+        if scaling not in ("none", "members"):
+            raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
         if not options.ticket and options.past is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
@@ -48,7 +56,7 @@ class LoopMember:
         told = {
             "name": name,
             "model": {"torch": list(model.names)},
-            "train": {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient},
+            "train": {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling},
             "node": {"listen": options.listen, "advertise": options.advertise, "upload": options.upload},
         }
         mixer.warm_up()
@@ -97,6 +105,16 @@ class LoopMember:
     def members(self) -> int:
         """How many train now, this one included."""
         return len(self._node.members)
+
+    @property
+    def rate_scale(self) -> float:
+        """How many times one member's learning rate the swarm can use now: 1 alone, more the better it mixes."""
+        return self._node.rate_scale
+
+    @property
+    def scales_rate(self) -> bool:
+        """Whether the swarm was begun with scaling="members": its members apply `rate_scale`, and exchange for it."""
+        return self._loop.scales_rate
 
     @property
     def is_over(self) -> bool:

@@ -66,6 +66,7 @@ class BackgroundNode:
         """
         self.failure: BaseException | None = None  # what ended it, if that was an error
         self.progress = 0.0
+        self.rate_scale = 1.0
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.key = b""
@@ -201,6 +202,7 @@ class BackgroundNode:
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction
+        self.rate_scale = node.rate_scale.value
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.life.settling.has_begun
         members = tuple(sorted([self.key, *(member.key for member in node.membership.alive() if member.has_trained)]))
@@ -241,6 +243,7 @@ class BackgroundNode:
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state)
         self._compare(live.entry.experiment)
+        self._loop.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
         self.folder = live.folder.path
         if self._lock is None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -66,6 +66,7 @@ class MixStatistics:
     relative_distance: float  # |peer - own| / |own| on mixed blocks; after an offer of ours, from the answer's levels
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
     taken: tuple[int, ...] = ()  # blocks that no peer could read: replaced by this peer's
+    is_followed: bool = True  # false where the responder's policy dropped some or all of the update
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +211,8 @@ class Mixer:
         statistics = self._record(n, mixed, momentum_mixed, (), *sums)
         if statistics.failed < statistics.blocks and share == 1.0:
             self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
+        if share < 1.0:
+            statistics = replace(statistics, is_followed=False)
         return Answer(codes, failed, levels, own, copies, offer.bits), statistics
 
     def apply(

@@ -21,6 +21,7 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACED, Pacing
 from gossip.protocol.exchanging.partners import Partners
+from gossip.protocol.exchanging.rate_scale import SUGGESTED_FROM, RateScale
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.chunk_events import ChunkChecked, PieceRead
@@ -62,7 +63,13 @@ class Node:
             settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
         )
         self.credit = OfferCredit(self.membership, thresholds.credit)
-        self.pacing = Pacing(self.exchanges, settings, self._run_size)
+        self.rate_scale = RateScale(
+            lambda: self.progress.training_members, settings.scales_rate, settings.warmup, thresholds.scaling
+        )
+        # Only a founder's user has written the experiment, and scaling needs to choose the pace of exchanges.
+        is_founder = not (settings.seeds or settings.has_own_optimizer)
+        self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
+        self.pacing = Pacing(self.exchanges, settings, self._run_size, self.rate_scale)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
@@ -75,7 +82,7 @@ class Node:
         self.scores = Scores(self.membership)
         self.work = ShownWork(settings.incarnation)
         self.vouching = Vouching(settings.told_name)
-        self.reports = Reports(self.membership, self.links, self.exchanges, self.progress, self.scores)
+        self.reports = Reports(self.membership, self.links, self.exchanges, self.progress, self.scores, self.rate_scale)
         self._resume_state = ResumeState(
             self.membership, self.progress, self.exchanges, self.commands, self.vouching, self.batching
         )
@@ -334,6 +341,10 @@ class Node:
             return effects
         if self.batching is not None:
             effects += self.batching.on_steps(now)
+        effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
+        if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
+            self._may_suggest_scaling = False
+            effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
         return effects + self.pacing.on_steps(event, now)
 
     def _run_size(self) -> RunSize:
@@ -371,6 +382,8 @@ class Node:
         self.credit.on_answered(event.peer, event.blocks)
         if event.failed < event.blocks:
             self.life.settling.on_averaged(event.peer, now, has_answered=True)
+        if event.share and self.phase == Phase.TRAINING:
+            self.rate_scale.on_answered(event.share, event.distance)
         return self.exchanges.on_answer_ready(
             event.peer,
             event.exchange_id,
@@ -385,6 +398,8 @@ class Node:
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
         if share := self.exchanges.share_of(event.exchange_id):
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
+        if event.distance > 0.0:  # else the peer has refused to move
+            self.rate_scale.on_mixed()
         peer = self.exchanges.peer_of(event.exchange_id)
         if peer is not None and self.phase == Phase.SETTLING and share == 1.0:
             if event.failed < event.blocks:

@@ -6,6 +6,7 @@ import math
 
 from gossip.protocol.connections.links import Links
 from gossip.protocol.exchanging.exchange import Exchanges
+from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.interface.events import Effect, Emit, Evaluated, MeasureTraffic, StepsDone, Traffic
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
@@ -19,13 +20,20 @@ class Reports:
     """Reads the other parts of the node; changes nothing but our own status."""
 
     def __init__(
-        self, membership: Membership, links: Links, exchanges: Exchanges, progress: RunProgress, scores: Scores
+        self,
+        membership: Membership,
+        links: Links,
+        exchanges: Exchanges,
+        progress: RunProgress,
+        scores: Scores,
+        scale: RateScale,
     ) -> None:
         self._membership = membership
         self._links = links
         self._exchanges = exchanges
         self._progress = progress
         self._scores = scores
+        self._scale = scale
         self._next_at = 0.0
         self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
 
@@ -82,6 +90,7 @@ class Reports:
             "bytes_received": traffic.bytes_received,
             "step_s": round(done.step_s, 6),
             "distance": round(done.distance, 5),
+            "rate_scale": round(self._scale.value, 3) if self._scale.is_applied else 1.0,
             "like_data": done.are_data_alike,
             "step_cpu_s": round(done.step_cpu_s, 6),
             "exchange_cpu_s": round(done.exchange_cpu_s, 3),

@@ -31,6 +31,8 @@ class RunSettings:
     are_blocks_free: bool = False  # "auto": blocks is only the initial value
     is_batch_free: bool = False  # "auto": batch is only the initial value
     batch: int = 32
+    scales_rate: bool = False  # the learning rate is that of one node, and grows with the swarm
+    warmup: float = 0.0  # the share of the run in which it rises
     fragments: int  # the number of fragments in which a newcomer receives the model
     checkpoint_every_s: float = 60.0
     holds_out_own: bool = False  # each node tests the model on samples that only it has

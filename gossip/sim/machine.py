@@ -31,6 +31,7 @@ class Timing:
     offer_bytes: int = 0
     answer_bytes: int = 0
     upload_bytes_per_s: float = math.inf  # the upload cap
+    charged: float = 0.0  # times its duration, by which a task of an exchange delays the trainer's next step
 
     def takes_s(self, effect: ev.Effect) -> float:
         """How long a task takes, by the share of the model that it covers."""

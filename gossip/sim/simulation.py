@@ -49,7 +49,11 @@ from gossip.util.limits import available_memory
 PRODUCTS_PER_S = 5.5e10  # of forward and backward pass together; the presets are within 40 % of what this gives
 STEP_FIRST_S = 3e-5  # of every step, whatever the model
 PARAMETERS_PER_S = 1.25e9  # in the optimizer
-EXCHANGE_FIRST_S, EXCHANGE_S = 1e-4, 3.8e-9  # each of an exchange's three tasks: at least, and per parameter in it
+# Each of an exchange's three tasks in a live node: at least, and per parameter in it (analysis/bench/exchange_cost.py).
+EXCHANGE_FIRST_S, EXCHANGE_S = 4e-4, 5e-9
+EXCHANGE_CHARGED = (
+    2.3  # all CPU time of an exchange over that of its tasks: the rest is the network loop's and ZeroMQ's
+)
 
 ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
 ACQUAINTED_S = 2.0  # after this time, nodes that begin together are told each other's speed
@@ -58,6 +62,7 @@ KEYS_POLL_S = 0.2  # between two checks of whether bad members should take new k
 MEMBER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
 FULLY_EVALUATED_MAX = 100  # with more nodes each is evaluated on a part of the held-out samples
+FEW_SAMPLES = 32  # held-out ones, where nodes are not evaluated
 OVERSHOOT_REPORTED = 1.2  # the user is told if the run took more than this many times the samples asked for
 
 
@@ -74,6 +79,7 @@ class Plan:
     together: bool = False  # all nodes begin at once and know each other; else they join within a second
     bad: BadMembers | None = None
     tuning: Tuning = SHIPPED
+    evaluates_nodes: bool = True  # False saves time where only the mean model counts: nodes test on a few samples
 
     def __post_init__(self) -> None:
         """Raises SpecError where bad members are asked for that cannot be."""
@@ -120,6 +126,8 @@ class Simulation:
         self.experiment, self.plan, self.console = experiment, plan, console
         warm_up(console.on_warm_up)
         self.workload = WORKLOADS[plan.workload](experiment, plan.tuning.policy)
+        if not plan.evaluates_nodes and isinstance(self.workload, Training):
+            self.workload.evaluated_max = FEW_SAMPLES
         check_memory(self.workload.node_bytes, plan.nodes)
         parameters = self.workload.parameters
         step_s = plan.step_s or modelled_step_s(experiment, parameters)
@@ -131,6 +139,7 @@ class Simulation:
             offer_bytes=offer_bytes,
             answer_bytes=answer_bytes,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
+            charged=EXCHANGE_CHARGED,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
         self.swarm = SimSwarm(plan.seed, settings, plan.conditions.network())
@@ -379,7 +388,7 @@ class Simulation:
     def _on_end(self, node: SimNode) -> None:
         """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
         self._living -= 1
-        life, on_all_samples = node.node.life, self.plan.nodes <= FULLY_EVALUATED_MAX
+        life, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
         learnt = self.workload.end(node.machine, is_given=life.holds_the_swarms, on_all_samples=on_all_samples)
         has_failed = learnt.x is None and learnt.steps > 0 and isinstance(self.workload, Training)
         outcome = "failed" if has_failed else "finished" if life.settling.has_begun else "left"

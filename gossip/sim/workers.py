@@ -1,6 +1,7 @@
 """The workers of a simulated node: the real trainer and codecs, with modelled durations.
 
-As in a live node, the trainer answers between two steps: a request during a step waits for its end.
+As in a live node, the trainer answers between two steps: a request during a step waits for its end. A node has one
+core, so the CPU time of exchanges delays its next step.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ class InlineWorkers:
         self._losses = 0.0
         self._steps = 0  # since the last report
         self._stepped_s = 0.0  # how long the steps since the last report took
+        self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._initial_batch = trainer.batch
         self._ready_at = 0.0
 
@@ -66,6 +68,7 @@ class InlineWorkers:
         takes_s = self._pace.takes_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             self._trainer.exchange_cpu.trainer_s += takes_s
+            self._owed_s += self._pace.charged * takes_s if self._is_stepping else 0.0
         value = None
         for stage in self._work.chain(effect):
             value = stage.work(value)
@@ -94,9 +97,10 @@ class InlineWorkers:
         self._world.after(self._ready_at - self._world.now(), self._deliver, value)
 
     def _schedule_step(self, generation: int) -> None:
-        self._world.after(self._step_s, self._step, generation)
+        takes_s, self._owed_s = self._step_s + self._owed_s, 0.0
+        self._world.after(takes_s, self._step, generation, takes_s)
 
-    def _step(self, generation: int) -> None:
+    def _step(self, generation: int, took_s: float) -> None:
         if generation != self._generation:
             return
         loss = self._trainer.step()
@@ -106,11 +110,12 @@ class InlineWorkers:
             self._deliver(ev.TrainingFailed(self._trainer.steps, loss, self._trainer.broke_at))
             return
         self._losses += loss
-        self._stepped_s += self._step_s
+        self._stepped_s += took_s
         self._steps += 1
         self._end_of_step()
         if self._trainer.report_is_due(self._stepped_s):
             mean, self._trainer.longest_gap_s = self._losses / self._steps, self._step_s
+            step_s = self._stepped_s / self._steps if self._pace.charged else self._step_s
             self._losses, self._stepped_s, self._steps = 0.0, 0.0, 0
-            self._deliver(self._trainer.report(mean, self._step_s, self._step_s))
+            self._deliver(self._trainer.report(mean, step_s, self._step_s))
         self._schedule_step(generation)

@@ -27,7 +27,7 @@ from gossip.sim.world import World
 from gossip.spec import Experiment
 from gossip.training.building import model_of
 from gossip.training.loss_watch import Finding
-from gossip.training.trainer import Trainer
+from gossip.training.trainer import PROBE_SAMPLES, Trainer
 
 # Body sizes in an exchange of the whole model, in bytes per parameter. Measured with mnist-mlp: 52,060 and 21,144 bytes
 # for 101,770 parameters.
@@ -81,6 +81,7 @@ class Training:
         self.model, self.dataset = model, dataset
         self._experiment, self._policy = experiment, policy
         self._trainers: dict[str, Trainer] = {}
+        self.evaluated_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
         # Of the nodes that have ended: exchanges they completed as the offerer, and how often their defence dropped or
         # reverted an update that the peer has kept. The latter change the sum of the two models.
         self.exchanges = self.one_sided = 0
@@ -96,6 +97,7 @@ class Training:
     def new_trainer(self, machine: Machine, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
         """The trainer of one node, whose result `end` returns. dataset: ours, or one with other labels."""
         trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset)
+        trainer.evaluated_max = self.evaluated_max
         return trainer
 
     def _workers(self, world: World, machine: Machine, trainer: Trainer, every_steps: int) -> Workers:

@@ -98,11 +98,9 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         shared = msgspec.to_builtins(self)
         del shared["node"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
-        for section, key in (
-            ("data", "share"),
-            ("model", "torch"),
-        ):  # unknown to version 0.1.0, which compares all keys
-            if not shared[section][key]:
+        # Keys that earlier versions lack, which compare all keys, are left out where they have their defaults.
+        for section, key, default in (("data", "share", ""), ("model", "torch", ()), ("train", "scaling", "none")):
+            if (shared[section][key] or default) == default:
                 del shared[section][key]
         shared["model"]["init"] = ""  # a path too; `init_sha256` identifies the file
         shared["layers"] = [layer.text for layer in self.layers]
@@ -131,6 +129,19 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     def owned_by(self, owner: str) -> Experiment:
         """The same experiment with another owner; "" for none, as in the file that the swarm was founded with."""
         return msgspec.structs.replace(self, owner=owner)
+
+    def as_begun(self, stored: Path) -> Experiment:
+        """The same experiment, without scaling if the run was begun by a version that had none.
+
+        Shipped and suggested experiments have gained that key, and the same command must still resume their runs.
+        stored: the run's copy of its experiment, from `to_toml`; it need not exist.
+        """
+        try:
+            predates_key = "scaling" not in tomllib.loads(read_text(stored)).get("train", {})
+        except (SpecError, tomllib.TOMLDecodeError):
+            return self
+        unscaled = msgspec.structs.replace(self.train, scaling="none")
+        return msgspec.structs.replace(self, train=unscaled) if predates_key else self
 
     def on_this_machine(self, **options: str) -> Experiment:
         """The same experiment with the machine's settings as a command's options have them: see `NodeSpec.settled`."""

@@ -165,6 +165,7 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
             "samples": round(samples, -3),
             "batch": BATCH_OF_FEW if is_few else BATCH,
             "learning_rate": 0.02,
+            "scaling": "members",
         },
     }
     if data.is_table or is_few:

@@ -30,6 +30,8 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         are_blocks_free=exchange.blocks == "auto",
         is_batch_free=train.batch == "auto",
         batch=train.batch_first,
+        scales_rate=train.scaling == "members",
+        warmup=0.0 if experiment.model.torch else train.warmup,  # a user's loop has a schedule of its own
         fragments=fragments,
         checkpoint_every_s=experiment.node.checkpoint_every_s,
         holds_out_own=experiment.recipe.is_own,

@@ -39,6 +39,7 @@ def join(
     folder: str | Path | None = None,
     loss: Callable[[], Any] | None = None,
     fresh: bool = False,
+    scaling: str = "none",
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -49,6 +50,9 @@ def join(
     this node's run, runs/NAME unless given; `gossip status FOLDER` and the owner's commands work on it. loss: returns
     the model's loss on a few samples that it does not train on; a newcomer judges with it what members send. Raises
     GossipError.
+
+    scaling: with "members" the optimizer's learning rate is that of one member alone, and each step multiplies it by
+    `swarm.rate_scale`. It holds for the whole swarm: a joiner takes the swarm's.
 
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
@@ -67,7 +71,7 @@ def join(
     own = unwrapped(model)
 
     def member(counts_steps: bool = True) -> Swarm:
-        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps)
+        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps, scaling)
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
         ranks: Any = Ranks(model.process_group, own, optimizer, lambda: member(counts_steps=False))

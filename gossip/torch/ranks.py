@@ -22,7 +22,8 @@ from gossip.loop.member import MEAN_WITHIN_S
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.parameters import user_model
 from gossip.torch.sampler import SwarmSampler
-from gossip.torch.swarm import Swarm, after_steps
+from gossip.torch.scaled_rate import ScaledRate
+from gossip.torch.swarm import Swarm, after_steps, that_steps
 
 SHARE_OF_TIME = 0.02  # that the ranks may spend on sharing numbers
 PAUSE_S = 5.0  # between two words to waiting ranks while the run is paused: they would take silence for a crash
@@ -41,6 +42,8 @@ class _Told:
     total_steps: int = 0
     key: bytes = b""
     members: tuple[bytes, ...] = ()
+    scales_rate: bool = False
+    rate_scale: float = 1.0
 
 
 class Ranks:
@@ -62,6 +65,7 @@ class Ranks:
             except GossipError as error:
                 failure = str(error)
         self._share(failure)
+        self._scaled = ScaledRate(that_steps(optimizer), lambda: self.rate_scale) if self.scales_rate else None
         self._hook = after_steps(optimizer, self.step)
 
     @property
@@ -84,6 +88,14 @@ class Ranks:
     @property
     def members(self) -> int:
         return len(self._told.members)
+
+    @property
+    def scales_rate(self) -> bool:
+        return self._told.scales_rate
+
+    @property
+    def rate_scale(self) -> float:
+        return self._told.rate_scale
 
     @property
     def is_over(self) -> bool:
@@ -128,6 +140,8 @@ class Ranks:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hook.remove()
+        if self._scaled is not None:
+            self._scaled.remove()
         failure = ""
         if self._member is not None:
             try:
@@ -181,6 +195,8 @@ class Ranks:
             total_steps=member.total_steps,
             key=member.key,
             members=member.keys,
+            scales_rate=member.scales_rate,
+            rate_scale=member.rate_scale,
         )
 
     def _next(self, sharing_s: float) -> int:

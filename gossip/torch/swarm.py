@@ -17,6 +17,7 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.parameters import user_model
 from gossip.torch.sampler import SwarmSampler
+from gossip.torch.scaled_rate import ScaledRate, require_rates
 
 _left: weakref.WeakKeyDictionary[nn.Module, SavedMember] = weakref.WeakKeyDictionary()  # unfinished swarms, as whom
 _joined: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # models that are in a swarm
@@ -50,7 +51,9 @@ class Swarm(LoopMember):
         name: str,
         loss: Callable[[], Any] | None,
         counts_steps: bool = True,
+        scaling: str = "none",
     ) -> None:
+        """counts_steps: False where the caller counts the steps, and scales their learning rate."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
         stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
@@ -61,7 +64,18 @@ class Swarm(LoopMember):
                 "expected one of model.parameters(), made after the model"
             )
         self.model, self.optimizer = model, optimizer
-        super().__init__(user_model(model, optimizer, loss), options, steps, name, before=_left.pop(model, None))
+        if scaling == "members":
+            require_rates(that_steps(optimizer))
+        own = user_model(model, optimizer, loss)
+        super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
+        self._scaled: ScaledRate | None = None
+        if self.scales_rate:
+            try:
+                require_rates(that_steps(optimizer))  # a joiner learns only now that its swarm scales
+            except SpecError:
+                self._node.stop("it could not join")
+                raise
+            self._scaled = ScaledRate(that_steps(optimizer), lambda: self.rate_scale) if counts_steps else None
         _joined.add(model)
         self._hook = after_steps(optimizer, self.step) if counts_steps else None
 
@@ -74,6 +88,8 @@ class Swarm(LoopMember):
     ) -> None:
         if self._hook is not None:
             self._hook.remove()
+        if self._scaled is not None:
+            self._scaled.remove()
         _joined.discard(self.model)
         super().__exit__(kind, error, trace)
         if self.left_as is not None:

@@ -24,6 +24,7 @@ from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment
 from gossip.codec.offer import Offer, decode_offer, encode_offer
 from gossip.codec.work import Work, encode_work
 from gossip.errors import PeerError
+from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
 from gossip.training.interface import AnyTrainer, TrainerState
@@ -96,6 +97,7 @@ class EffectStages:
             ev.CompareDonors: lambda e: [Stage(Where.TRAINER, lambda _: trainer.compare_donors(e.donors))],
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
             ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
+            ev.SetRateScale: lambda e: [self._on_trainer(lambda: setattr(trainer, "rate_scale", e.factor))],
             ev.SetBatch: lambda e: [self._on_trainer(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
@@ -128,9 +130,10 @@ class EffectStages:
         def encode(mixed: tuple[Answer, MixStatistics]) -> ev.AnswerReady:
             answer, statistics = mixed
             body = self._body(encode_answer(answer))
-            return ev.AnswerReady(
-                effect.peer, effect.header.number, body, statistics.blocks, statistics.failed, statistics.momentum_mixed
-            )
+            counts = statistics.blocks, statistics.failed, statistics.momentum_mixed
+            averaged = (statistics.blocks - statistics.failed) * BLOCK if statistics.is_followed else 0
+            share = min(1.0, averaged / self._replica.frozen.exchanged)
+            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, statistics.relative_distance)
 
         return [
             self._decode(effect, lambda: decode_offer(effect.body, self._n_blocks, self._replica.frozen.blocks)),

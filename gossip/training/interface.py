@@ -63,6 +63,7 @@ class AnyTrainer(Protocol):
     period: int  # steps between two reports
     batch: int  # samples of a step
     learning_rate: float  # at the schedule's peak
+    rate_scale: float  # factor on it
 
     meanwhile: Callable[[], None]  # for a long step to call now and then: serves exchanges, which changes x
 

@@ -11,6 +11,7 @@ again whenever part of x is loaded from another node.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -169,6 +170,18 @@ class Optimizer:
         self.updates += 1
         step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
         self._chain.update(step, self.arrays)
+
+    def damp(self, gradient: Vector, loss: float, rate: float, share_min: float) -> None:
+        """Shorten the gradient, in place, where a step at this rate would promise to gain more than the loss is.
+
+        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least share_min: the step size of Orvieto & Xiao
+        2024 (NGN, arXiv 2407.04358). Adam is left alone, since the length of its steps is bounded anyway.
+        """
+        if self.has_second_moments or loss <= 0.0:
+            return
+        length = float(kernels.clip(self._segments, gradient, math.inf))
+        share = max(share_min, 1 / (1 + rate * length * length / (2 * loss)))
+        kernels.clip(self._segments, gradient, share * length)
 
     @property
     def momentum(self) -> Vector | None:

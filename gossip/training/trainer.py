@@ -111,6 +111,7 @@ class Trainer:
         self._order_seed, self._shard_number = order_seed, shard_number
         self._log = WorkLog()
         self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
+        self.rate_scale = 1.0  # factor on it, with `train.scaling = "members"`
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
@@ -119,6 +120,7 @@ class Trainer:
         own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
         self._own_labels = own
         self._choose_probe()
+        self.evaluated_max = PROBE_SAMPLES  # of the probe's samples, in `look`
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images, labels = dataset.train_images, dataset.train_labels
@@ -217,6 +219,8 @@ class Trainer:
             rate = self._learning_rate()
             # Steps at both ends of the schedule are meant to be tiny.
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
+            if self.rate_scale > 1.0:  # averaging removes noise, but does not help against a steep loss
+                self.optimizer.damp(self.gradient, loss, rate, 1 / self.rate_scale)
             self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
@@ -262,7 +266,7 @@ class Trainer:
     def _learning_rate(self) -> float:
         """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= scale_of_batch(self.batch, self._spec.batch_first)
+        rate *= self.rate_scale * scale_of_batch(self.batch, self._spec.batch_first)
         done = self.steps - self._ramp_from
         return rate * min(1.0, (done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
@@ -282,11 +286,12 @@ class Trainer:
         """Loss and accuracy on a small part of the held-out samples, which is fixed once enough of them are here."""
         if len(self._probe_labels) < min(PROBE_SAMPLES, len(self._dataset.test_labels)):
             self._choose_probe()
-        found = self.model.evaluate(self.x, self._probe_images, self._probe_labels)
+        images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
+        found = self.model.evaluate(self.x, images, labels)
         if not self._dataset.is_own or self._dataset.is_given:
             return found
-        samples = np.bincount(self._probe_labels)
-        right = np.bincount(self._probe_labels[found.predictions == self._probe_labels], minlength=len(samples))
+        samples = np.bincount(labels)
+        right = np.bincount(labels[found.predictions == labels], minlength=len(samples))
         counted = zip(range(len(samples)), right.tolist(), samples.tolist(), strict=True)
         return replace(found, scores=tuple(row for row in counted if row[2]))
 

@@ -34,6 +34,8 @@ COLOURS = {
     "left": "blue",
 }
 
+SCALING_SUGGESTION = 'tip: with scaling = "members" under [train], more nodes reach the same accuracy sooner'
+
 
 class SwarmView:
     """A table of nodes, the swarm's progress, and the latest notes."""
@@ -182,6 +184,7 @@ class SwarmConsole:
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
         self._line_at = 0.0
+        self._has_suggested_scaling = False
 
     def __enter__(self) -> SwarmConsole:
         return self
@@ -196,6 +199,9 @@ class SwarmConsole:
         self.view.on_event(event)
         if event["event"] == "finding":
             self.say(f"{event['node']}: {event['saw']}: {event['means']}. Try: {event['try']}")
+        if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
+            self._has_suggested_scaling = True
+            self.say(SCALING_SUGGESTION)
         if self._live is not None and event["event"] == "status":
             # Not earlier: the table hides the cursor, and a signal could have ended the process without restoring it.
             self._live.start()

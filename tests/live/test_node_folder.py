@@ -51,6 +51,19 @@ def test_another_shard_than_before_is_refused_before_anything_is_written(tmp_pat
     home.leave()
 
 
+def test_a_run_from_before_scaling_resumes_with_a_file_that_has_gained_the_key(tmp_path: Path) -> None:
+    """As shipped experiments have. Whoever adds the key to the file of a later run has changed the experiment."""
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    past_of(run, KeyPair.new())
+    scaled, stored = load("two-machines", {"train.scaling": "members"}), run.path / "spec.toml"
+    with pytest.raises(SpecError, match="holds a run of experiment"):
+        find_home(NodeOptions(run_dir=run.path), scaled)
+    stored.write_text(stored.read_text().replace('scaling = "none"\n', ""))
+    home = find_home(NodeOptions(run_dir=run.path), scaled)
+    assert home.past is not None and home.past.experiment.hash == EXPERIMENT.hash
+    home.leave()
+
+
 def test_the_node_section_may_change_before_a_restart(tmp_path: Path) -> None:
     """An option of the first start stays, but what only the file said then is read anew: it was kept like an option."""
     run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()

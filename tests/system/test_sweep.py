@@ -50,7 +50,7 @@ def test_a_sweep_finds_the_better_rate_and_a_diverging_one_is_a_row(start: Start
     promoted = start("sweep", "promote", "kept", "best.toml", name="promote")
     assert promoted.wait(30) == 0, promoted.story()
     best = load(tmp_path / "best.toml")
-    assert best.train.learning_rate == 0.05 and best.data.sample == ""
+    assert best.train.learning_rate == 0.05 and best.data.sample == "" and best.train.scaling == "members"
     twice = start("sweep", "promote", "kept", "best.toml", name="twice")
     assert twice.wait(30) == 1 and "exists already" in twice.err.read_text()
 

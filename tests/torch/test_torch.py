@@ -377,7 +377,10 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
     forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
-    swarm = swarms.join(model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+    # With scaling the ranks stay equal only if they step by the same factor.
+    swarm = swarms.join(
+        model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
+    )
     own = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **own, RANK=rank) for rank in "01"]
     with swarm:

@@ -183,3 +183,13 @@ def test_a_long_step_in_parts_is_the_same_step(spec: TrainSpec, part: int, monke
     assert np.array_equal(x, other)
     updated = sum(int(row["end"] - row["start"]) for row in SEGMENTS)
     assert len(turns) == (3 * -(-updated // part) if updated > part else 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "loss", "share"), [("sgd", 1e9, 1.0), ("sgd", 1.5, 0.5), ("sgd", 1e-3, 0.25), ("adamw", 1e-3, 1.0)]
+)
+def test_a_gradient_is_damped_by_how_steep_the_loss_is(name: str, loss: float, share: float) -> None:
+    """The squared length of the trained part is 30, so a step at a rate of 0.1 promises to gain 3."""
+    gradient = np.ones(LENGTH, np.float32)
+    Optimizer(TrainSpec(optimizer=name), SEGMENTS, LENGTH).damp(gradient, loss, 0.1, share_min=0.25)
+    assert gradient == pytest.approx(np.where(IS_TRAINED, share, 1.0))

@@ -33,6 +33,7 @@ class SweepFolder:
     records: dict[str, Record]  # by the trial's key
     identity: str = ""  # `Base.identity` when its trials were trained
     _lock: RunLock | None = None
+    adds_scaling: bool = True  # to the promoted file; not for a sweep begun before 0.4.0, whose file stays the same
 
     def keep(self, points: Iterable[Point]) -> list[tuple[int, Point]]:
         """Add rows for points that have none, and save. Returns the rows of all these points. Raises SpecError."""
@@ -42,6 +43,8 @@ class SweepFolder:
             if point not in known:
                 self.rows.append((len(self.rows) + 1, point))
         found = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
+        if self.adds_scaling:
+            found["adds_scaling"] = True
         try:
             write_atomically(self.path / "sweep.json", strict_json(found).encode())
             write_atomically(self.path / "spec.toml", self.base.text.encode())
@@ -88,7 +91,7 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
                 "or remove it"
             )
         _end_torn_line(path / "trials.jsonl")
-        return SweepFolder(path, base, found.rows, found.records, found.identity, lock)
+        return SweepFolder(path, base, found.rows, found.records, found.identity, lock, found.adds_scaling)
     except SpecError:
         lock.release()
         raise
@@ -104,7 +107,8 @@ def read_folder(path: Path) -> SweepFolder:
         raise SpecError(f"{path}: no sweep there; expected a folder that gossip sweep made") from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SpecError(f"{path}/sweep.json: cannot be read ({cause(error)})") from error
-    return SweepFolder(path, base, rows, _read_records(path / "trials.jsonl"), identity)
+    records = _read_records(path / "trials.jsonl")
+    return SweepFolder(path, base, rows, records, identity, adds_scaling=found.get("adds_scaling") is True)
 
 
 def _read_records(path: Path) -> dict[str, Record]:

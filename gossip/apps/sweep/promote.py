@@ -20,13 +20,16 @@ from gossip.spec.experiment import INSTEAD_OF
 PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
 
 
-def promoted(base: Base, point: Point, out: Path) -> tuple[str, bool]:
+def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
     """Returns (the text for the file `out`, whether the original's comments are in it). Raises SpecError.
 
-    Options of the sweep, such as --sample, are not included.
+    Options of the sweep, such as --sample, are not included. adds_scaling: the file gets
+    `train.scaling = "members"` unless it has that key, since trials run on one node.
     """
     changes = dict(point)
     table = tomllib.loads(base.text)
+    if adds_scaling and "scaling" not in table.get("train", {}):
+        changes.setdefault("train.scaling", "members")
     for section, name in PATHS:
         path = changes.get(f"{section}.{name}") or table.get(section, {}).get(name, "")
         is_path = name == "init" or path.endswith(".toml")  # else it is the name of a shipped recipe

@@ -175,6 +175,7 @@ class StateFolder:
 
     def owned(self, experiment: Experiment) -> Experiment:
         """The experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
+        experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment
         if not self.owner_key.exists():

@@ -79,6 +79,35 @@ class DensityConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ScalingConfig:
+    """The factor on the learning rate with `train.scaling = "members"`, and the exchanges for it: rate_scale.py."""
+
+    # The number of members at which one more adds a quarter of what the first did. Higher suits tasks with noisier
+    # gradients, and overshoots the largest stable learning rate on others.
+    critical_members: float = 12.0
+    # The relative distance between models at which half of the gain is given up, and how sharply. Higher keeps a high
+    # learning rate although members no longer follow each other.
+    distance_half: float = 0.07
+    distance_power: float = 5.0
+    distance_aim: float = 0.045  # for which exchanges are paced; bytes fall with its square, and so does the gain
+    distance_max: float = 1.0  # that one exchange counts with; higher gives a bad peer more say
+    density_max: float = 10.0  # the whole model every 2 steps; more costs more CPU time than it gains
+    # In place of `ExchangeConfig.pace`. These exchanges are limited by CPU time, most of which does not depend on their
+    # size, so they are large. A higher share of a core takes more time from steps than it gains.
+    pace: PaceConfig = PaceConfig(blocks_min=0.4, blocks_max=1.0, cpu_share=0.15)
+    # Times that the whole model is mixed, over which the distance is averaged, and in which the factor follows it. A
+    # distance takes about one to respond, so less makes the factor oscillate; more reacts late.
+    memory_models: float = 2.0
+    follow_models: float = 2.0
+    memory_offers: int = 12  # over which their pace is averaged; fewer are noisy, since partners are drawn at random
+    # A node is cut off without an exchange in so many usual gaps between two offers to it, of so many steps at least.
+    # Fewer happen by chance.
+    cut_off_gaps: float = 8.0
+    gap_min_steps: float = 4.0
+    fall_steps: float = 10.0  # time constant of the fall where it is cut off or members are gone; momentum's is as long
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeadlineConfig:
     """How long a node waits for peers: exchange.py."""
 
@@ -169,6 +198,7 @@ class ExchangeConfig:
 
     pace: PaceConfig = field(default_factory=PaceConfig)
     density: DensityConfig = field(default_factory=DensityConfig)
+    scaling: ScalingConfig = field(default_factory=ScalingConfig)
     deadlines: DeadlineConfig = field(default_factory=DeadlineConfig)
     congestion: CongestionConfig = field(default_factory=CongestionConfig)
     credit: CreditConfig = field(default_factory=CreditConfig)

@@ -33,6 +33,7 @@ class Measurements:
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
     density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are IID (density.py)
+    density_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it (rate_scale.py)
     cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
@@ -68,6 +69,7 @@ def decide(
     One more exchange may be open than begin in a round trip. An upload cap or a congestion window limits the bytes of
     one exchange here; token_bucket.py and congestion.py limit their sum.
     """
+    needed, figures = figures.density, replace(figures, density=max(figures.density, figures.density_wanted))
     step_s = max(figures.step_s, 1e-9)
     delay_steps = figures.round_trip_s / 2 / step_s
     by_delay = delay_steps / 2
@@ -79,7 +81,8 @@ def decide(
             if blocks is not None
             else max(config.every_min, config.ratio * config.blocks_min / figures.density)
         )
-        affordable, fresh = (min(limit, config.ratio_max * densest) for limit in (by_cpu, by_delay))
+        rarest = config.ratio_max * densest * (figures.density / needed)
+        affordable, fresh = (min(limit, rarest) for limit in (by_cpu, by_delay))
         every = max(config.every_min, min(config.every_max, math.ceil(max(usual, affordable, fresh))))
         why = _why(figures, every, *(limit if limit > usual else 0.0 for limit in (fresh, affordable)))
     else:
@@ -189,6 +192,8 @@ def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None, 
     if pace.every_steps > figures.momentum_steps_max or (pace.by_bytes and figures.momentum_steps_max < ALWAYS):
         return pace
     blocks = pinned if pace.blocks == pinned else pace.blocks / config.momentum_cost
+    if figures.density_wanted >= figures.density:  # the learning rate counts on these blocks
+        blocks = pace.blocks
     return replace(pace, blocks=blocks, with_momentum=True)
 
 

@@ -23,6 +23,7 @@ from gossip.protocol.exchanging.frequency import (
 )
 from gossip.protocol.exchanging.momentum import momentum_steps_max
 from gossip.protocol.exchanging.queueing_delay import lag
+from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.interface.events import (
     Effect,
@@ -91,8 +92,16 @@ def report_is_due(steps: int, seconds: float, every_steps: int) -> bool:
 class Pacing:
     """The pace of one node, and whether an exchange is due."""
 
-    def __init__(self, exchanges: Exchanges, settings: PaceSettings, run_size: Callable[[], RunSize] = RunSize) -> None:
-        self._config = settings.thresholds.pace
+    def __init__(
+        self,
+        exchanges: Exchanges,
+        settings: PaceSettings,
+        run_size: Callable[[], RunSize] = RunSize,
+        scale: RateScale | None = None,
+    ) -> None:
+        self._scale = scale if scale is not None and scale.is_applied else None
+        self._scaling = settings.thresholds.scaling
+        self._config = self._scaling.pace if self._scale else settings.thresholds.pace
         self.bucket = TokenBucket(settings.upload_bytes_per_s, settings.thresholds.congestion)
         self.windows = CongestionWindows(settings.thresholds.congestion)
         self._cpu_share = self._config.cpu_share_non_iid if settings.holds_out_own else self._config.cpu_share
@@ -295,12 +304,19 @@ class Pacing:
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.has_queued,
             density=self._density.after(done, self._failed_share, self._run_size()),
+            density_wanted=self._density_wanted(),
             cpu_share=max(self._cpu_share, self._config.cpu_share_non_iid if done.is_pulled else 0),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
             momentum_steps_max=int(
                 self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)
             ),
         )
+
+    def _density_wanted(self) -> float:
+        """The density that the factor on the learning rate asks for; 0 where there is none."""
+        if self._scale is None:
+            return 0.0
+        return min(self._scaling.density_max, self._config.ratio * self._scale.share_per_step())
 
     def _reassess(self, now: float) -> list[Effect]:
         """Applies the rule: the pace changes only if the difference is marked, the number of slots always."""

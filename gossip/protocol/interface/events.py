@@ -99,6 +99,8 @@ class AnswerReady:
     blocks: int  # in the offer
     failed: int  # of these, not averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
+    share: float = 0.0  # of the model that was averaged; 0 where we did not follow the peer in full
+    distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +282,13 @@ class SetLearningRate:
 
 
 @dataclass(frozen=True, slots=True)
+class SetRateScale:
+    """Set the factor on the learning rate that the swarm's size and mixing allow, 1 or more."""
+
+    factor: float
+
+
+@dataclass(frozen=True, slots=True)
 class SetPeriod:
     """Send a StepsDone every `every_steps` steps."""
 
@@ -427,7 +436,7 @@ class Finish:
 
 Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
-    | SetLearningRate | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget | ReadFragment
-    | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared | SaveCheckpoint
-    | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect
+    | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
+    | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
+    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect
 )  # fmt: skip

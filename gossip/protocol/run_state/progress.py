@@ -54,10 +54,14 @@ class RunProgress:
         """0 at the start, 1 at the end. An estimate: where our trainer has stalled, its last steps are made at 1."""
         return self.share(self.reading)
 
+    @property
+    def training_members(self) -> int:
+        """How many members train now, counting this node as one of them."""
+        return 1 + sum(map(is_stepping, self._membership.alive()))
+
     def while_all_take(self, samples: int) -> float:
         """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
-        stepping = sum(map(is_stepping, self._membership.alive()))
-        return (1 + stepping) * samples / self.samples_total
+        return self.training_members * samples / self.samples_total
 
     def while_s(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, a short time."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -91,3 +92,16 @@ def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
     """The table says something early."""
     trials = trials_of(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
+
+
+def test_a_sweep_begun_before_scaling_existed_is_promoted_without_it_even_after_more_trials(tmp_path: Path) -> None:
+    folder = open_folder(tmp_path / "s", base(tmp_path))
+    folder.keep(POINTS)
+    folder.close()
+    assert read_folder(tmp_path / "s").adds_scaling
+    saved = json.loads((tmp_path / "s" / "sweep.json").read_text())
+    (tmp_path / "s" / "sweep.json").write_text(json.dumps({key: saved[key] for key in ("identity", "base", "rows")}))
+    again = open_folder(tmp_path / "s", base(tmp_path))
+    again.keep([{"train.batch": 8}])
+    again.close()
+    assert not read_folder(tmp_path / "s").adds_scaling

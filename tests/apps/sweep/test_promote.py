@@ -45,7 +45,8 @@ blocks = 0.25
 
 
 def written(tmp_path: Path, text: str, point: dict[str, Any]) -> tuple[str, bool]:
-    return promoted(Base(text, tmp_path / "mine.toml", {"data.sample": "10%"}), point, tmp_path / "best.toml")
+    base = Base(text, tmp_path / "mine.toml", {"data.sample": "10%"})
+    return promoted(base, point, tmp_path / "best.toml", adds_scaling=True)
 
 
 def test_values_change_and_comments_stay(tmp_path: Path) -> None:
@@ -54,10 +55,15 @@ def test_values_change_and_comments_stay(tmp_path: Path) -> None:
     assert has_comments
     gone, new = (set(a.splitlines()) - set(b.splitlines()) for a, b in ((TEXT, text), (text, TEXT)))
     assert gone == {'batch = 32   # "as # usual"', "  learning_rate=0.1"}
-    assert new == {'batch = 64   # "as # usual"', "  learning_rate=0.03", "momentum = 0.5"}
+    assert new == {'batch = 64   # "as # usual"', "  learning_rate=0.03", "momentum = 0.5", 'scaling = "members"'}
     experiment = parse(text, tmp_path / "best.toml")
     assert (experiment.train.batch, experiment.train.momentum, experiment.seed) == (64, 0.5, 3)
     assert experiment.data.sample == ""  # the sweep's, not the experiment's
+
+
+def test_a_file_that_says_how_it_scales_keeps_that(tmp_path: Path) -> None:
+    text, _ = written(tmp_path, '[model]\npreset = "mlp"\n[train]\nscaling = "none"', {"train.batch": 8})
+    assert parse(text, tmp_path / "x.toml").train.scaling == "none"
 
 
 def test_layers_make_way_for_a_preset_and_lists_for_lists(tmp_path: Path) -> None:

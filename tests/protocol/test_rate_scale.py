@@ -1,0 +1,131 @@
+"""The factor on the learning rate, for a node whose members and distances a test dictates."""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+import pytest
+
+from gossip.protocol.exchanging.config import DEFAULTS
+from gossip.protocol.exchanging.frequency import Measurements, decide
+from gossip.protocol.exchanging.rate_scale import RateScale, ceiling
+from gossip.protocol.interface.events import SetRateScale
+
+STEP_S = 0.02
+CLOSE, FAR = 0.01, 1.0
+
+
+class Member:
+    def __init__(self, members: int, warmup: float = 0.0) -> None:
+        self.members, self.steps, self.progress = members, 0, 0.5
+        self.scale = RateScale(lambda: self.members, True, warmup)
+
+    def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
+        """The factors that the trainer is told. distance: in each offer; None where none comes."""
+        told = []
+        for _ in range(steps // every):
+            self.steps += every
+            (effect,) = self.scale.on_steps(self.steps, self.progress, self.steps * STEP_S)
+            assert isinstance(effect, SetRateScale)
+            told.append(effect.factor)
+            if distance is not None:
+                self.scale.on_answered(share, distance)
+        return told
+
+
+def largest_change(factors: list[float]) -> float:
+    return max(max(a / b, b / a) for a, b in itertools.pairwise(factors))
+
+
+def test_more_members_allow_more_and_each_adds_less() -> None:
+    factors = [Member(members).train(400, CLOSE)[-1] for members in (1, 2, 3, 4, 5)]
+    gains = [b - a for a, b in itertools.pairwise(factors)]
+    assert factors[0] == 1.0 and gains == sorted(gains, reverse=True) and 0 < gains[-1] < gains[0] < 1
+    assert Member(4_096).train(400, CLOSE)[-1] < 13, "however many keys a bad member makes"
+
+
+def test_members_that_are_far_apart_train_at_about_one_nodes_rate() -> None:
+    factors = [Member(8).train(400, distance)[-1] for distance in (CLOSE, 0.1, 0.3, FAR)]
+    assert factors == sorted(factors, reverse=True) and factors[0] > 3.5 and 1 <= factors[-1] < 1.25
+
+
+def test_members_that_nobody_exchanges_with_raise_nothing() -> None:
+    assert set(Member(16).train(400, None)) == {1.0}
+
+
+def test_joins_and_deaths_change_it_gradually() -> None:
+    member = Member(2)
+    factors = member.train(200, CLOSE)
+    member.members = 16
+    factors += member.train(200, CLOSE)
+    assert factors[-1] == pytest.approx(ceiling(16), rel=0.02)
+    member.members = 2
+    factors += member.train(60, CLOSE)
+    assert factors[-1] == pytest.approx(ceiling(2), rel=0.02)
+    assert largest_change(factors) < 1.6
+
+
+def test_a_node_that_is_cut_off_falls_back_before_anybody_is_declared_dead() -> None:
+    member = Member(8)
+    factors = member.train(200, CLOSE) + member.train(90, None)
+    assert factors[-1] < 1.02 and largest_change(factors) < 1.6
+    assert member.train(200, CLOSE)[-1] > 3.5
+
+
+def test_a_node_that_gets_no_offers_for_a_while_is_not_cut_off_if_its_own_are_answered() -> None:
+    member = Member(8)
+    before = member.train(200, CLOSE)[-1]
+    for _ in range(10):
+        member.scale.on_mixed()
+        assert member.train(20, None)[-1] == pytest.approx(before)
+
+
+def test_rare_exchanges_are_not_taken_for_none() -> None:
+    """As with long runs on slow connections, where models drift apart slowly."""
+    assert min(Member(8).train(20_000, CLOSE, every=200)[-20:]) > 3.5
+
+
+def test_one_absurd_offer_is_soon_forgotten() -> None:
+    member = Member(8)
+    before = member.train(200, CLOSE)[-1]
+    member.scale.on_answered(0.5, math.inf)
+    factors = member.train(100, CLOSE)
+    assert min(factors) >= 1 and factors[-1] == pytest.approx(before, rel=0.02)
+
+
+def test_exchanges_are_asked_for_by_the_square_of_the_distance_and_ahead_of_the_warm_up() -> None:
+    def asked(distance: float, progress: float) -> float:
+        member = Member(8, warmup=0.2)
+        member.progress = progress
+        member.train(400, distance)
+        return member.scale.share_per_step()
+
+    assert asked(2 * CLOSE, 0.5) == pytest.approx(4 * asked(CLOSE, 0.5), rel=0.05)
+    assert asked(CLOSE, 0.1) == pytest.approx(asked(2 * CLOSE, 0.5))
+
+
+def test_the_warm_up_is_not_made_steeper() -> None:
+    """Models are close then only because the learning rate is still low."""
+    early, at_peak = Member(8, warmup=0.2), Member(8, warmup=0.2)
+    early.progress, at_peak.progress = 0.05, 0.2
+    assert early.train(400, 0.025)[-1] == pytest.approx(at_peak.train(400, 0.1)[-1])
+
+
+def test_they_are_dense_only_where_cpu_time_allows() -> None:
+    def every(step_s: float) -> int:
+        figures = Measurements(
+            step_s=step_s,
+            step_cpu_s=step_s,
+            exchange_cpu_s=0.001,
+            density=0.75,
+            density_wanted=DEFAULTS.scaling.density_max,
+            cpu_share=DEFAULTS.scaling.pace.cpu_share,
+        )
+        return decide(figures, config=DEFAULTS.scaling.pace).every_steps
+
+    assert every(0.05) == 2 and every(0.0002) > 50
+
+
+def test_a_run_without_scaling_tells_its_trainer_nothing() -> None:
+    assert RateScale(lambda: 8, is_applied=False).on_steps(2, 0.5, 0.0) == []

@@ -1,0 +1,84 @@
+"""`train.scaling = "members"` with whole simulated nodes, and what exchanges cost a simulated trainer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import gossip
+from gossip.cli import cli
+from gossip.observe import read_events
+
+SPEC = """
+[data]
+shards = 6
+[model]
+layers = ["dense 32", "relu", "dense classes"]
+[train]
+samples = 36_000
+learning_rate = 0.004
+"""
+SCALED = {"train.scaling": "members"}
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> Path:
+    path = tmp_path / "small.toml"
+    path.write_text(SPEC)
+    return path
+
+
+def simulate(spec: Path, name: str, changes: dict[str, Any], **more: Any) -> gossip.Run:
+    options = {"nodes": 6, "step_s": 0.02, "together": True, "folder": spec.parent / name} | more
+    return gossip.simulate(spec, changes, **options)
+
+
+def factors(run: gossip.Run) -> list[float]:
+    events = read_events(run.folder / "events.jsonl")
+    return [event["rate_scale"] for event in events if event["event"] == "status" and event["step"] > 40]
+
+
+@pytest.mark.slow
+def test_a_swarm_learns_more_from_the_same_samples(spec: Path) -> None:
+    plain, scaled = simulate(spec, "plain", {}), simulate(spec, "scaled", SCALED)
+    assert set(factors(plain)) == {1.0} and 2 < min(factors(scaled)) <= max(factors(scaled)) < 6
+    assert 1 - scaled.result["accuracy_min"] < 0.7 * (1 - plain.result["accuracy_min"])
+
+
+@pytest.mark.slow
+def test_an_upload_cap_holds_and_lowers_the_factor(spec: Path) -> None:
+    changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 100_000}
+    free, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
+    sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (free, capped)]
+    assert sent[0] > 60_000 and sent[1] < 24_000
+    assert sum(factors(capped)) / len(factors(capped)) < 0.8 * sum(factors(free)) / len(factors(free))
+
+
+def test_exchanges_take_time_from_steps(spec: Path) -> None:
+    def step_s(every: int) -> float:
+        changes = {"exchange.every_steps": every, "train.samples": 10_000}
+        run = simulate(spec, f"every-{every}", changes, nodes=2, workload="quadratic", speed_spread=1.0)
+        ends = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "settling"]
+        return float(ends[0]["t"] / ends[0]["step"])
+
+    assert step_s(1_000) == pytest.approx(0.02, rel=0.02)
+    assert 0.021 < step_s(2) < 0.023
+
+
+@pytest.mark.parametrize(
+    ("nodes", "more", "times"), [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)], ids=["four", "two", "scaled"]
+)
+def test_a_swarm_of_three_or_more_mentions_the_key_once(spec: Path, nodes: int, more: str, times: int) -> None:
+    spec.write_text(SPEC.replace("36_000", "20_000") + more)
+    words = ["--nodes", str(nodes), "--step", "20ms", "--workload", "none", "--run-dir", str(spec.parent / "run")]
+    said = CliRunner().invoke(cli, ["simulate", str(spec), *words], catch_exceptions=False).output
+    assert said.count('scaling = "members"') == times
+
+
+def test_the_key_changes_the_hash_only_where_it_is_on(spec: Path) -> None:
+    """Nodes of versions without the key compare all keys."""
+    plain, off, on = (gossip.experiment(spec, changes) for changes in ({}, {"train.scaling": "none"}, SCALED))
+    assert b"scaling" not in plain.canonical() and plain.hash == off.hash != on.hash

@@ -1,0 +1,91 @@
+"""`scaling="members"` in a user's own loop. Skipped where PyTorch is not installed."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+import gossip.torch as swarms  # noqa: E402
+from gossip.errors import SpecError  # noqa: E402
+from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+
+RATE = 1e-4
+
+
+def member(folder: Path, ticket: str = "", **more: Any) -> Any:
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
+
+
+def rates_in_steps(optimizer: Any) -> list[float]:
+    """Grows by the rate that each later step is made with."""
+    rates: list[float] = []
+    optimizer.register_step_pre_hook(lambda *_: rates.append(float(optimizer.param_groups[0]["lr"])))
+    return rates
+
+
+@pytest.mark.parametrize("scaling", ["members", "none"])
+def test_the_factor_grows_with_a_second_member_and_is_applied_as_the_first_one_said(
+    tmp_path: Path, scaling: str
+) -> None:
+    with (
+        member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
+        member(tmp_path / "b", first.ticket) as second,
+    ):
+        rates, deadline = rates_in_steps(second.optimizer), time.monotonic() + 60.0
+        is_high = False
+        while not is_high:
+            assert time.monotonic() < deadline, second.rate_scale
+            is_high = second.rate_scale > 1.5
+            for swarm in (first, second):
+                swarm.model(torch.rand(2, 4)).sum().backward()
+                swarm.optimizer.step()
+                swarm.optimizer.zero_grad()
+            time.sleep(0.002)
+        assert second.optimizer.param_groups[0]["lr"] == RATE
+    assert rates[0] == RATE and max(rates) < 2 * RATE
+    assert (max(rates) > 1.2 * RATE) == (scaling == "members")
+
+
+@pytest.mark.parametrize("rate", [0.5, "tensor"])
+def test_a_step_is_longer_and_a_scheduler_sees_the_users_own_rate(rate: Any) -> None:
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=torch.tensor(0.5) if rate == "tensor" else rate)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)  # multiplies the rate that it finds
+    scaled = ScaledRate(optimizer, lambda: 3.0)
+    for _ in range(2):
+        optimizer.step()
+        scheduler.step()
+    assert weight.item() == -3 * (0.5 + 0.25)
+    scaled.remove()
+    optimizer.step()
+    assert weight.item() == -3 * (0.5 + 0.25) - 0.125
+
+
+def test_a_step_that_fails_leaves_no_factor_behind() -> None:
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.5)
+    ScaledRate(optimizer, lambda: 3.0)
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    optimizer.step()
+    assert optimizer.param_groups[0]["lr"] == 0.5
+
+
+def test_what_cannot_be_scaled_is_refused_before_a_swarm_begins(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match=r"""scaling=True: expected "members" or "none\""""):
+        member(tmp_path / "a", steps=10, scaling=True)
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    optimizer.param_groups[0]["lr"] = None  # as in Hugging Face's Adafactor with relative steps
+    with pytest.raises(SpecError, match='SGD has no "lr"'):
+        swarms.join(model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members")
+    assert not (tmp_path / "a").exists()
