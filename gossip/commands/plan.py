@@ -62,6 +62,9 @@ def plan(
     The estimate is for --nodes machines like this one. With --measured, time and traffic are those of the machines in
     that file.
 
+    With IID data it also says how much sooner the nodes reach the accuracy that one node has after train.samples, how
+    many samples they need for that, and when another machine stops paying.
+
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """
     from gossip.deploy.planning.estimate import lines

@@ -1,8 +1,8 @@
 """Estimates what a run will cost each node: memory, disk space, traffic and time.
 
 For a few seconds two trainers in this process step on their own shards of the real data, and exchange with each other
-through the codec that nodes use. From these measurements protocol/exchanging/frequency.py decides how often nodes
-exchange. Everything else is arithmetic, and is printed with its formulas.
+through the codec that nodes use. From these measurements pace.py finds how often nodes exchange, and speedup.py how
+much sooner they finish. Everything else is arithmetic, and is printed with its formulas.
 """
 
 from __future__ import annotations
@@ -20,16 +20,14 @@ from gossip.codec.answer import decode_answer, encode_answer
 from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.store import Dataset, load_dataset
 from gossip.deploy.planning.measured import BUSY, Measured
+from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
+from gossip.deploy.planning.speedup import speedup_lines, speedups
 from gossip.errors import SpecError
 from gossip.models.model import Model
-from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S, message_bytes
+from gossip.net.ledger import message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
-from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import OPEN_MAX
-from gossip.protocol.exchanging.frequency import Decision, Measurements, decide
-from gossip.protocol.exchanging.momentum import momentum_steps_max
-from gossip.protocol.interface.messages import UPDATES_MAX
-from gossip.protocol.members.membership import PROBE_INTERVAL_S
+from gossip.protocol.exchanging.rate_scale import ceiling
 from gossip.runs.checkpoint import KEPT
 from gossip.spec import Experiment
 from gossip.spec.units import duration
@@ -40,14 +38,11 @@ from gossip.util.limits import available_cores
 
 MEASURE_S = 5.0
 ROUND_TRIP_S = 0.04  # between two homes on one continent
-LINKS = 8  # open links that a node aims at
 HEADER = bytes(26)  # stands for the header before a payload's body; only its length matters
-PROBE_BYTES, UPDATE_BYTES = 45, 105  # size of a ping or its answer, and of each member's state in it: measured
 EVENT_BYTES = 220  # a line of events.jsonl
 # Memory of a node beyond what this process holds: sockets, threads and evaluations. Nodes of both MNIST experiments
 # took 24 to 28 MB.
 NODE_BYTES = 25e6
-EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
 WARM_UP_EXCHANGES = 4  # the first ones, whose sizes are left out
 
 
@@ -73,7 +68,7 @@ def plan(
     found = _measure(trainers, experiment, seconds / 2, experiment.exchange.blocks_first, 8, False)
     pace = pace_of(experiment, found, round_trip_s, cap)
     found = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
-    pace = pace_of(experiment, found, round_trip_s, cap)
+    pace = pace_of(experiment, found, round_trip_s, cap, density_wanted(found, ceiling(nodes)))
     arrays = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
     working = arrays + trainers[0].gradient.nbytes
     data = dataset.nbytes
@@ -110,6 +105,7 @@ def plan(
         "disk": disk,
         "traffic": traffic,
         "time": time_of(experiment, samples_per_s(experiment, traffic), nodes),
+        "speedup": speedups(experiment, found, nodes, round_trip_s, cap),
         "advice": advice(experiment),
     }
 
@@ -183,6 +179,7 @@ def _measure(
         with_momentum=with_momentum,
         steps=steps,
         exchanges=len(offers),
+        distance=own.replica.mixer.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
     )
 
 
@@ -208,66 +205,7 @@ def _exchange(
     return message_bytes((HEADER, offer)), message_bytes((HEADER, answer))
 
 
-def pace_of(experiment: Experiment, found: Measured, round_trip_s: float, cap: float) -> Decision:
-    """How often a node exchanges. cap: bytes per second that it may send."""
-    whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
-    momentum_cost = DEFAULTS.pace.momentum_cost if found.with_momentum else 1.0
-    figures = Measurements(
-        step_s=found.step_s,
-        step_cpu_s=found.step_s,
-        exchange_cpu_s=found.exchange_s / 2 * whole / momentum_cost,
-        round_trip_s=_latency_s(found, round_trip_s),
-        whole_bytes=(found.offer_bytes + found.answer_bytes) / found.blocks / momentum_cost,
-        cap_bytes_per_s=cap,
-        momentum_steps_max=momentum_steps_max(experiment.exchange.momentum, experiment.train.shared_momentum),
-    )
-    every, blocks = experiment.exchange.every_steps, experiment.exchange.blocks
-    return decide(figures, None if every == "auto" else every, None if blocks == "auto" else blocks)
-
-
 # -- Arithmetic -----------------------------------------------------------------------------------------
-
-
-def _latency_s(found: Measured, round_trip_s: float) -> float:
-    """Time from an offer to its answer: the round trip, both sides' CPU time, and the step that either side finishes
-    first, half of one on average.
-    """
-    return round_trip_s + found.exchange_s + found.step_s
-
-
-def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
-    """Traffic of one node in bytes per second. It starts as many exchanges as it answers, so up and down are equal.
-
-    A node wants to start an exchange every every_steps steps, and does so where one of its slots is free. An exchange
-    occupies its slot for whole periods of every_steps.
-    """
-    links, latency_s = min(LINKS, nodes - 1), _latency_s(found, round_trip_s)
-    step_s = found.step_s + found.on_trainer_s / pace.every_steps * (nodes > 1)
-    period_s = pace.every_steps * step_s
-    periods = max(1.0, math.ceil(latency_s / period_s) / pace.slots)
-    rate = 1 / (periods * period_s) if nodes > 1 else 0.0
-    scale = pace.blocks / found.blocks
-    exchange = rate * scale * (found.offer_bytes + found.answer_bytes)
-    membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) * (nodes > 1)
-    heartbeat = links * HEARTBEAT_BYTES / HEARTBEAT_INTERVAL_S
-    if exchange + membership + heartbeat > cap:
-        allowed = max(0.0, cap - membership - heartbeat)
-        rate, exchange = rate * allowed / exchange, allowed
-    total = exchange + membership + heartbeat
-    return {
-        "step_s": step_s,
-        "latency_s": latency_s,
-        "exchanges_per_s": rate,
-        "exchange_bytes": scale * (found.offer_bytes + found.answer_bytes),
-        "exchange": exchange,
-        "membership": membership,
-        "heartbeat": heartbeat,
-        "links": links,
-        "up_per_s": total,
-        "down_per_s": total,
-        "up_per_hour": 3600 * total,
-        "down_per_hour": 3600 * total,
-    }
 
 
 def samples_per_s(experiment: Experiment, traffic: dict[str, float]) -> float:
@@ -296,6 +234,7 @@ def lines(found: dict[str, Any]) -> list[str]:
     traffic, end, measured = (found[n] for n in ("traffic", "time", "measured"))
     pace, nodes, step_ms = found["pace"], found["nodes"], 1e3 * traffic["step_s"]
     every, batch = pace["every_steps"], end["batch"]
+    speedup = found["speedup"]
     return [
         f"{found['name']}: {found['parameters']:,} parameters; {nodes} nodes like this machine",
         f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {found['load']:g} "
@@ -313,6 +252,7 @@ def lines(found: dict[str, Any]) -> list[str]:
         f"an exchange every {every} steps",
         f"         of {step_ms:.2f} ms offers {pace['blocks']:.0%} of the model"
         + ("; later in the run much less" if pace["slows_down"] else ""),
+        *(speedup_lines(speedup, size(speedup["bytes_sent"])) if speedup and nodes > 1 else []),
         *lines_of_space(found),
         *_busy(measured),
         *(["", *found["advice"]] if found["advice"] else []),

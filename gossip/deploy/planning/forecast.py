@@ -14,13 +14,12 @@ import msgspec
 from gossip.deploy.planning.estimate import (
     ROUND_TRIP_S,
     lines_of_space,
-    pace_of,
     samples_per_s,
     size,
     time_of,
-    traffic_of,
 )
 from gossip.deploy.planning.measured import HostFigures, MeasuredSwarm
+from gossip.deploy.planning.pace import pace_of, traffic_of
 from gossip.errors import SpecError
 from gossip.spec import Experiment
 from gossip.spec.units import duration
@@ -48,6 +47,7 @@ def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSw
     return found | {
         "nodes": swarm.nodes,
         "machines": machines,
+        "speedup": None,  # known for equal machines only
         "traffic": {name: statistics.mean(traffic[name] for traffic in traffics) for name in traffics[0]},
         "time": time_of(experiment, rate, swarm.nodes),
     }

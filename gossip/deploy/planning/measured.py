@@ -26,6 +26,9 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     with_momentum: bool  # whether they averaged momentum too
     steps: int
     exchanges: int
+    # Between two models, relative to their length, if they were averaged whole after every step at one node's peak
+    # learning rate; 0 where it was not measured.
+    distance: float = 0.0
 
 
 class HostFigures(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,95 @@
+"""How often a node will exchange and what it will send, from measured costs and the rules that nodes follow."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from gossip.deploy.planning.measured import Measured
+from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S
+from gossip.protocol.exchanging.config import DEFAULTS
+from gossip.protocol.exchanging.frequency import Decision, Measurements, decide
+from gossip.protocol.exchanging.momentum import momentum_steps_max
+from gossip.protocol.interface.messages import UPDATES_MAX
+from gossip.protocol.members.membership import PROBE_INTERVAL_S
+from gossip.spec import Experiment
+
+LINKS = 8  # open links that a node aims at
+PROBE_BYTES, UPDATE_BYTES = 45, 105  # size of a ping or its answer, and of each member's state in it: measured
+EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
+
+
+def density_wanted(found: Measured, rate: float) -> float:
+    """The density that keeps models close at this multiple of the peak learning rate, as in `RateScale`."""
+    share_per_step = (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # half of it is answered
+    return DEFAULTS.pace.ratio * share_per_step
+
+
+def pace_of(
+    experiment: Experiment, found: Measured, round_trip_s: float, cap: float, wanted: float = math.inf
+) -> Decision:
+    """How often a node exchanges. cap: bytes per second that it may send.
+
+    wanted: `density_wanted`, which counts only with `train.scaling = "members"`.
+    """
+    whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
+    momentum_cost = DEFAULTS.pace.momentum_cost if found.with_momentum else 1.0
+    figures = Measurements(
+        step_s=found.step_s,
+        step_cpu_s=found.step_s,
+        exchange_cpu_s=found.exchange_s / 2 * whole / momentum_cost,
+        round_trip_s=_latency_s(found, round_trip_s),
+        whole_bytes=(found.offer_bytes + found.answer_bytes) / found.blocks / momentum_cost,
+        cap_bytes_per_s=cap,
+        momentum_steps_max=momentum_steps_max(experiment.exchange.momentum, experiment.train.shared_momentum),
+    )
+    config, scaling = DEFAULTS.pace, DEFAULTS.scaling
+    if experiment.train.scaling == "members":
+        config = scaling.pace
+        figures = replace(figures, density_wanted=min(wanted, scaling.density_max), cpu_share=config.cpu_share)
+        if experiment.partition.kind == "iid":
+            figures = replace(figures, density=DEFAULTS.density.iid)
+    every, blocks = experiment.exchange.every_steps, experiment.exchange.blocks
+    return decide(figures, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
+
+
+def _latency_s(found: Measured, round_trip_s: float) -> float:
+    """Time from an offer to its answer: the round trip, both sides' CPU time, and the step that either side finishes
+    first, half of one on average.
+    """
+    return round_trip_s + found.exchange_s + found.step_s
+
+
+def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
+    """Traffic of one node in bytes per second. It starts as many exchanges as it answers, so up and down are equal.
+
+    A node wants to start an exchange every every_steps steps, and does so where one of its slots is free. An exchange
+    occupies its slot for whole periods of every_steps.
+    """
+    links, latency_s = min(LINKS, nodes - 1), _latency_s(found, round_trip_s)
+    step_s = found.step_s + found.on_trainer_s / pace.every_steps * (nodes > 1)
+    period_s = pace.every_steps * step_s
+    periods = max(1.0, math.ceil(latency_s / period_s) / pace.slots)
+    rate = 1 / (periods * period_s) if nodes > 1 else 0.0
+    scale = pace.blocks / found.blocks
+    exchange = rate * scale * (found.offer_bytes + found.answer_bytes)
+    membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) * (nodes > 1)
+    heartbeat = links * HEARTBEAT_BYTES / HEARTBEAT_INTERVAL_S
+    if exchange + membership + heartbeat > cap:
+        allowed = max(0.0, cap - membership - heartbeat)
+        rate, exchange = rate * allowed / exchange, allowed
+    total = exchange + membership + heartbeat
+    return {
+        "step_s": step_s,
+        "latency_s": latency_s,
+        "exchanges_per_s": rate,
+        "exchange_bytes": scale * (found.offer_bytes + found.answer_bytes),
+        "exchange": exchange,
+        "membership": membership,
+        "heartbeat": heartbeat,
+        "links": links,
+        "up_per_s": total,
+        "down_per_s": total,
+        "up_per_hour": 3600 * total,
+        "down_per_hour": 3600 * total,
+    }

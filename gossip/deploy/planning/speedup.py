@@ -1,0 +1,125 @@
+"""Estimates how much sooner n machines reach the accuracy of one, and what that takes in samples and bytes.
+
+It follows a run through its learning-rate schedule. At each point the rules of a node give its pace of exchanges
+(pace.py) and the factor on its learning rate (protocol/exchanging/rate_scale.py), from the distance between two models
+that was measured here. What that factor gains is an empirical law, for IID data and machines of equal speed.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from gossip.deploy.planning.measured import Measured
+from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
+from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
+from gossip.spec import Experiment
+from gossip.spec.units import duration
+from gossip.training.trainer import learning_rate_at
+
+# A swarm needs GAIN_UNSCALED x factor ** GAIN_POWER times fewer steps than one node, and at most SHARE_MAX of n times.
+# Half of the factor's gain is lost at a round trip of STALE_STEPS, since exchanges then average old models. Fitted to
+# simulated runs of LeNet on CIFAR-10 (analysis/speedup.py).
+GAIN_UNSCALED, GAIN_POWER, SHARE_MAX, STALE_STEPS = 1.5, 0.5, 0.9, 2.0
+# CPU time of both sides in a live node beyond what is measured here: network loop, threads, and caches that a step has
+# filled (analysis/bench/exchange_cost.py).
+EXCHANGE_OVERHEAD_S = 0.0035
+ENDING_S = 1.0  # the final averaging
+POINTS = 10  # of the schedule
+PAYS_FROM = 0.1  # what one more machine must add to the speed-up; the first has added 1
+NODES_MAX = 64  # up to which that is searched
+
+
+@dataclass(frozen=True, slots=True)
+class Speedup:
+    """A run that ends at one node's accuracy. samples: of all nodes. bytes_sent: by one. rate_scale: on average."""
+
+    nodes: int
+    times: float
+    seconds: float
+    samples: int
+    bytes_sent: int
+    rate_scale: float
+
+
+def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
+    """`train.samples` is taken as what one node needs. cap: bytes per second that a node may send."""
+    train = experiment.train
+    alone_steps = train.samples / train.batch_first
+    alone_s = alone_steps * found.step_s / (1 - EVALUATION_SHARE)
+    if nodes == 1:
+        return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
+    rates = [learning_rate_at((point + 0.5) / POINTS, 1.0, train.warmup) for point in range(POINTS)]
+    # The warm-up is paced for the peak.
+    paced_for = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
+    points = [_point(experiment, found, nodes, round_trip_s, cap, *both) for both in zip(rates, paced_for, strict=True)]
+    scales, steps_s, step_bytes = zip(*points, strict=True)
+    scale = statistics.fmean(scales, rates)
+    useful = 1 + (scale - 1) / (1 + (round_trip_s / found.step_s / STALE_STEPS) ** 2)
+    steps = alone_steps / min(SHARE_MAX * nodes, GAIN_UNSCALED * useful**GAIN_POWER)
+    seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
+    samples = int(float(f"{steps * nodes * train.batch_first:.2g}"))
+    return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
+
+
+def _point(
+    experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float, rate: float, paced_for: float
+) -> tuple[float, float, float]:
+    """(factor, seconds per step, bytes per step) at a point of the schedule. rate, paced_for: of its peak."""
+    pace = pace_of(experiment, found, round_trip_s, cap, density_wanted(found, paced_for * ceiling(nodes)))
+    traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
+    per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
+    exchanges = per_s * traffic["step_s"]  # that a node begins per step; it answers as many
+    unscaled = rate * found.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
+    scale = _scale(unscaled, nodes) if experiment.train.scaling == "members" else 1.0
+    step_s = found.step_s + exchanges * (found.exchange_s + EXCHANGE_OVERHEAD_S)
+    sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
+    return scale, step_s, sent
+
+
+def _scale(distance: float, nodes: int) -> float:
+    """The factor that agrees with the distance it causes, by bisection. distance: at a factor of 1."""
+    low, high = 1.0, ceiling(nodes)
+    while high - low > 0.001:
+        middle = (low + high) / 2
+        low, high = (middle, high) if scale_at(middle * distance, nodes) > middle else (low, middle)
+    return low
+
+
+def speedups(
+    experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float
+) -> dict[str, Any] | None:
+    """For `nodes` and some other sizes, as plain data; None for non-IID shards, whose accuracy no single node reaches.
+
+    nodes_that_pay: beyond so many, one more adds less than PAYS_FROM to the speed-up.
+    """
+    if experiment.partition.kind != "iid":
+        return None
+
+    def of(count: int) -> Speedup:
+        return speedup_of(experiment, found, count, round_trip_s, cap)
+
+    paying = next((n for n in range(1, NODES_MAX) if of(n + 1).times - of(n).times < PAYS_FROM), NODES_MAX)
+    return asdict(of(nodes)) | {
+        "seconds_alone": of(1).seconds,
+        "is_scaled": experiment.train.scaling == "members",
+        "nodes_that_pay": paying,
+        "by_nodes": [asdict(of(count)) for count in (2, 4, 8, 16)],
+    }
+
+
+def speedup_lines(found: dict[str, Any], sent: str) -> list[str]:
+    """What `speedups` has returned, for a person. sent: its `bytes_sent` as text."""
+    paying, others = found["nodes_that_pay"], ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in found["by_nodes"])
+    together, alone = duration(found["seconds"]), duration(found["seconds_alone"])
+    limit = f"beyond {paying} nodes, one more" if paying > 1 else "a second node"
+    return [
+        f"speed-up {found['times']:.1f} times: {together} instead of {alone}",
+        "         to the accuracy that one node reaches with the experiment's samples,",
+        f"         with samples = {found['samples']:_}; each node sends {sent}",
+        f"         by nodes, {others}",
+        f"         {limit} adds less than {PAYS_FROM:g} to it",
+        *([] if found["is_scaled"] else ['         it is higher with scaling = "members" under [train]']),
+    ]

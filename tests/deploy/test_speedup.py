@@ -1,0 +1,66 @@
+"""How much sooner `gossip plan` says that a swarm is, from costs that a test dictates."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+import pytest
+
+from gossip.deploy.planning.estimate import lines, plan
+from gossip.deploy.planning.measured import Measured
+from gossip.deploy.planning.speedup import speedup_of, speedups
+from gossip.spec import load
+
+SCALED = load("mnist-lenet")
+LENET = Measured(
+    step_s=0.02,
+    slowdown=1.0,
+    exchange_s=0.001,
+    on_trainer_s=0.0007,
+    offer_bytes=45_000,
+    answer_bytes=30_000,
+    blocks=1.0,
+    with_momentum=True,
+    steps=1_000,
+    exchanges=250,
+    distance=0.02,
+)
+
+
+def test_more_nodes_are_sooner_and_need_more_samples_until_another_one_does_not_pay() -> None:
+    found = speedups(SCALED, LENET, 8, 0.001, math.inf)
+    assert found is not None
+    times, samples = ([each[key] for each in found["by_nodes"]] for key in ("times", "samples"))
+    assert times == sorted(times) and 1.5 < times[0] < 2 and times[-1] < 8
+    assert samples == sorted(samples) and samples[0] > SCALED.train.samples
+    assert 4 < found["nodes_that_pay"] < 16
+
+
+def test_a_slow_connection_or_no_scaling_gains_less() -> None:
+    fast = speedup_of(SCALED, LENET, 8, 0.001, math.inf)
+    slow = speedup_of(SCALED, LENET, 8, 0.001, 20_000)
+    plain = speedup_of(load("mnist-lenet", {"train.scaling": "none"}), LENET, 8, 0.001, math.inf)
+    assert 1 < plain.times < slow.times < 0.8 * fast.times
+    assert speedup_of(SCALED, LENET, 8, 0.08, math.inf).times < 0.8 * fast.times
+    assert slow.bytes_sent / slow.seconds == pytest.approx(20_000, rel=0.15)
+
+
+def test_models_that_stay_close_by_themselves_need_fewer_bytes() -> None:
+    close = msgspec.structs.replace(LENET, distance=0.002)
+    assert (
+        speedup_of(SCALED, close, 8, 0.001, math.inf).bytes_sent
+        < speedup_of(SCALED, LENET, 8, 0.001, math.inf).bytes_sent / 4
+    )
+
+
+def test_nothing_is_promised_for_non_iid_shards() -> None:
+    assert speedups(load("mnist-mlp"), LENET, 8, 0.001, math.inf) is None
+
+
+def test_a_plan_prints_it_from_its_own_measurements() -> None:
+    experiment = load("two-machines", {"data.partition": "iid", "train.scaling": "members"})
+    found = plan(experiment, nodes=8, seconds=0.3)
+    text = lines(found)
+    assert found["measured"]["distance"] > 0 and max(map(len, text)) <= 80
+    assert any(f"samples = {found['speedup']['samples']:_}" in line for line in text)
