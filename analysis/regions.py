@@ -39,6 +39,7 @@ from gossip.protocol import node, progress
 from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.pacing import Pacing
+from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
 
@@ -66,8 +67,10 @@ class NearPacing(Pacing):
     regions: Mapping[bytes, int]  # of all nodes, by key; set by `rule`, as is the next one
     how_often: float
 
-    def __init__(self, exchanges: Exchanges, settings: NodeSettings, run_size: Callable[[], RunSize]) -> None:
-        super().__init__(exchanges, settings, run_size)
+    def __init__(
+        self, exchanges: Exchanges, settings: NodeSettings, run_size: Callable[[], RunSize], scale: RateScale
+    ) -> None:
+        super().__init__(exchanges, settings, run_size, scale)
         self._own = self.regions[settings.key]
         near = sum(region == self._own for region in self.regions.values()) - 1
         self._far_weight = far_weight(self.how_often, near, len(self.regions) - 1 - near)

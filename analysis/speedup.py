@@ -1,6 +1,7 @@
 """Would more nodes help me? Time to an accuracy over the number of nodes and the size of the data, in virtual time.
 
     python analysis/speedup.py [SPEC] [--nodes 1 2 4 8] [--preset lan] [--step 20ms] [--out speedup.png] [--json]
+        [--seeds 1 2 3] [--same-data] [--compare gossip-unscaled allreduce-free allreduce local-sgd-H32] [--keep FILE]
 
 Two questions, and the law that goes with each:
 
@@ -9,37 +10,33 @@ Two questions, and the law that goes with each:
     more data   Each node brings as much data. How much sooner do n nodes get as far as one that has all theirs?
                 Gustafson: n - s (n - 1).
 
-"As far" is the accuracy that one node reaches after the experiment's number of passes over that data. Every time is
-that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs of several lengths are
-played, each at the best of several learning rates: many nodes tolerate a higher one, since their mean is less noisy.
-The time to an accuracy is interpolated between these runs.
+"As far" is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
+learning rate. Every time is that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs
+of several lengths are played, and the time to an accuracy is interpolated between them. With `train.scaling =
+"members"` swarms differ from the single node in `samples` only. Without it, and with the methods of --compare, each
+swarm gets its own best learning rate. Only gossip-unscaled, the experiment without that key, keeps the single node's.
 
 Links and exchanges are a part of s. The larger part is that steps taken at the same time add less than steps taken one
 after the other. The easier the task and the larger the batch, the more this costs.
 
 SPEC is any experiment. Its data is split evenly among the nodes, and --samples makes its runs shorter, for a quick
-answer.
-Without SPEC: drawn digits and a small network in batches of 8. Its steps count as 20 ms, as those of a larger network
-would take. That takes some two minutes.
+answer. Without SPEC: drawn digits and a small network in batches of 8. Its steps count as 20 ms, as those of a larger
+network would take. That takes some two minutes.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
-import sys
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from lab import main_of, picture_file, save, sheet, table
+from time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
 
-import gossip
-from gossip.errors import DataError, GossipError, SpecError
 from gossip.observe import strict_json
-from gossip.sim.conditions import PRESETS, Conditions
+from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
 
 if TYPE_CHECKING:
@@ -48,12 +45,9 @@ if TYPE_CHECKING:
 DIGITS = {
     "name": "digits",
     "model": {"preset": "mlp"},
-    "train": {"samples": 12_000, "batch": 8, "learning_rate": 0.03},  # one pass
-    "exchange": {"every_steps": 8, "blocks": 0.5},
+    "train": {"samples": 12_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},  # one pass
 }
 DIGITS_STEP_S = 0.02
-LENGTHS = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1.0)  # of runs, by the steps one node takes for all the data
-RATES = (1.0, 2.0, 4.0)  # times the experiment's
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,102 +59,23 @@ class Point:
     accuracy: float
     seconds_alone: float
     seconds: float | None
+    samples: float | None = None  # of all nodes
+    bytes_sent: float | None = None  # by one node
+    learning_rate: float | None = None  # in the experiment
 
     @property
     def speedup(self) -> float | None:
         return None if self.seconds is None else self.seconds_alone / self.seconds
 
 
-class SimulatedRuns:
-    """Simulated runs of one experiment, with any number of nodes and any share of its data."""
-
-    def __init__(
-        self,
-        spec: Path | None,
-        conditions: Conditions,
-        *,
-        step_s: float | None = None,
-        samples: int | None = None,
-        rates: Sequence[float] = RATES,
-        seed: int = 1,
-    ) -> None:
-        """step_s: None for the modelled time. samples: that one node trains on, None for the experiment's.
-
-        Raises SpecError.
-        """
-        self._spec, self._conditions, self._rates, self._seed = spec, conditions, rates, seed
-        self._step_s = step_s or (None if spec else DIGITS_STEP_S)
-        train = gossip.experiment(spec or DIGITS).train
-        self._samples, self._rate = samples or train.samples, train.learning_rate
-        self._played: dict[tuple[int, float, float], tuple[float, float]] = {}
-
-    def point(self, nodes: int, data: float) -> Point:
-        """data: the share of the data set that the nodes have together. The single node has the same."""
-        longest_s, accuracy = self._end(1, data, data)
-        alone_s, seconds = (self._seconds_to(accuracy, count, data) for count in (1, nodes))
-        return Point(nodes, data, accuracy, alone_s or longest_s, seconds)
-
-    def _seconds_to(self, accuracy: float, nodes: int, data: float) -> float | None:
-        """Play ever longer runs until one reaches the accuracy, but none longer than the single node's."""
-        ends: list[tuple[float, float]] = []
-        for length in (*(length for length in LENGTHS if length < data), data):
-            if not ends or ends[-1][1] < accuracy:
-                ends.append(self._end(nodes, data, length))
-        return seconds_to(accuracy, ends)
-
-    def _end(self, nodes: int, data: float, length: float) -> tuple[float, float]:
-        """(seconds, accuracy of the worst node) at the best of the learning rates."""
-        key = nodes, data, length
-        if key not in self._played:
-            print(f"{nodes} nodes, {data:.0%} of the data, {length:.0%} of the steps", file=sys.stderr)
-            ends = [self._play(nodes, data, length, self._rate * factor) for factor in self._rates]
-            self._played[key] = max(ends, key=lambda end: end[1])
-        return self._played[key]
-
-    def _play(self, nodes: int, data: float, length: float, rate: float) -> tuple[float, float]:
-        changes = {
-            "data.shards": nodes,
-            "data.partition": "iid",
-            "data.sample": f"{100 * data:g}%",
-            "seed": self._seed,
-            "train.samples": round(self._samples * length * nodes),
-            "train.learning_rate": rate,
-        }
-        # A single node has the median speed, not a drawn one.
-        conditions = self._conditions if nodes > 1 else replace(self._conditions, speed_spread=1.0)
-        try:
-            with TemporaryDirectory() as folder:
-                result = gossip.simulate(
-                    self._spec or DIGITS,
-                    changes,
-                    nodes=nodes,
-                    preset=conditions,
-                    seed=self._seed,
-                    step_s=self._step_s,
-                    together=True,
-                    folder=folder,
-                ).result
-        except (SpecError, DataError):
-            raise
-        except GossipError:  # no node finished: at this rate they all diverge
-            return math.inf, 0.0
-        return result["seconds"], result["accuracy_min"] or 0.0
-
-
-def seconds_to(accuracy: float, ends: Sequence[tuple[float, float]]) -> float | None:
-    """How long a run has to be to end at `accuracy`, interpolated over the logarithm of time.
-
-    ends: (seconds, accuracy) of runs, the shortest first. Where that one is good enough, its seconds; None where no run
-    is.
-    """
-    before, low = 0.0, 0.0
-    for seconds, high in ends:
-        if high >= accuracy:
-            share = (accuracy - low) / (high - low)
-            return seconds if not before else math.exp(math.log(before) * (1 - share) + math.log(seconds) * share)
-        if high > low:
-            before, low = seconds, high
-    return None
+def point(runs: WholeRuns, swarm: Swarm) -> Point:
+    """The single node has the same data as the swarm."""
+    longest = runs.alone(swarm.data)
+    alone = runs.first_at(longest.accuracy, Swarm(GOSSIP, 1, swarm.data)) or longest
+    known = swarm.nodes, swarm.data, longest.accuracy, alone.seconds
+    if (end := runs.first_at(longest.accuracy, swarm)) is None:
+        return Point(*known, None)
+    return Point(*known, end.seconds, end.samples, end.bytes_sent, runs.rate_of(swarm))
 
 
 # -- The laws ----------------------------------------------------------------------------------------
@@ -199,13 +114,15 @@ class Answer:
     more_data: list[Point]
     serial_same: float | None
     serial_more: float | None
+    compared: dict[str, list[Point]] = field(default_factory=dict)  # other methods, with the same data
 
 
-def answer_of(runs: SimulatedRuns, nodes: Sequence[int]) -> Answer:
-    """Same data: all of it. More data: the largest swarm has all of it."""
-    same = [runs.point(count, 1.0) for count in nodes]
-    more = [runs.point(count, count / max(nodes)) for count in nodes]
-    return Answer(same, more, fit_amdahl(same), fit_gustafson(more))
+def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False) -> Answer:
+    """Same data: all of it. More data, unless `same_data`: the largest swarm has all of it."""
+    same = [point(runs, Swarm(GOSSIP, count)) for count in nodes]
+    more = [] if same_data else [point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
+    compared = {name: [point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
+    return Answer(same, more, fit_amdahl(same), fit_gustafson(more), compared)
 
 
 # -- Output ------------------------------------------------------------------------------------------
@@ -227,7 +144,7 @@ def verdict(answer: Answer) -> str:
     )
 
 
-COLUMNS = ("nodes", "data", "accuracy", "one node, s", "all, s", "speedup")
+COLUMNS = ("nodes", "data", "accuracy", "one node, s", "all, s", "speedup", "samples", "MB per node", "learning rate")
 
 
 def rows(points: Sequence[Point]) -> list[tuple[str, ...]]:
@@ -239,6 +156,9 @@ def rows(points: Sequence[Point]) -> list[tuple[str, ...]]:
             f"{p.seconds_alone:.1f}",
             f"{p.seconds:.1f}" if p.seconds else "longer",
             f"{p.speedup:.2f}" if p.speedup else "-",
+            "-" if p.samples is None else f"{round(p.samples, -2):,.0f}",
+            "-" if p.bytes_sent is None else f"{p.bytes_sent / 1e6:,.1f}",
+            "-" if p.learning_rate is None else f"{p.learning_rate:.3g}",
         )
         for p in points
     ]
@@ -265,7 +185,7 @@ def figure(answer: Answer) -> Figure:
         (more, "data grows with the nodes", answer.more_data, answer.serial_more, gustafson, "Gustafson"),
     )
     for panel, title, points, serial, law, name in laws:
-        top = max(p.nodes for p in points)
+        top = max(p.nodes for p in answer.same_data)
         line = [1 + (top - 1) * step / 50 for step in range(51)]
         panel.plot(line, line, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
         if serial is not None:
@@ -285,18 +205,31 @@ def main() -> None:
     parser.add_argument("--step", metavar="TIME", help='what a step takes the median node, such as "10ms"')
     parser.add_argument("--samples", type=int, help="that one node trains on, instead of the experiment's")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--seeds", type=int, nargs="+", help="average over these, instead of --seed")
+    parser.add_argument("--same-data", action="store_true", help="leave out the question of more data")
+    parser.add_argument("--compare", nargs="+", default=[], metavar="METHOD", help="others, with the same data")
+    parser.add_argument("--keep", type=Path, metavar="FILE", help="of finished runs; delete it when the code changes")
     parser.add_argument("--out", type=picture_file, help="draw it: a .png, .svg or .pdf")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
     if min(options.nodes) < 1 or (options.samples is not None and options.samples < 1):
         parser.error("--nodes and --samples: expected whole numbers from 1")
-    step_s = seconds_of(options.step) if options.step else None
-    runs = SimulatedRuns(
-        options.spec, PRESETS[options.preset], step_s=step_s, samples=options.samples, seed=options.seed
+    for method in options.compare:
+        check_method(method)
+    step_s = seconds_of(options.step) if options.step else None if options.spec else DIGITS_STEP_S
+    runs = WholeRuns(
+        options.spec or DIGITS,
+        PRESETS[options.preset],
+        step_s=step_s,
+        samples=options.samples,
+        seeds=options.seeds or [options.seed],
+        keep=options.keep,
     )
-    answer = answer_of(runs, sorted({1, *options.nodes}))
-    for title, points in (("same data", answer.same_data), ("data grows with the nodes", answer.more_data)):
-        print(f"{title}\n{table(COLUMNS, rows(points))}\n")
+    answer = answer_of(runs, sorted({1, *options.nodes}), options.compare, options.same_data)
+    tables = {"same data": answer.same_data, **answer.compared, "data grows with the nodes": answer.more_data}
+    for title, points in tables.items():
+        if points:
+            print(f"{title}\n{table(COLUMNS, rows(points))}\n")
     print(verdict(answer))
     if options.out:
         save(figure(answer), options.out)

@@ -11,7 +11,8 @@ That is the split "non-iid" (also called "unlike"). With "iid" (or "random"), ea
 --share, the same small part of all data is added to everybody's own.
 
 All train with AdamW and make --steps steps, one process a member with one thread. all-reduce averages the
-gradients in each step, in one process. A row has the mean and the worst score of the members' final models.
+gradients in each step, in one process. gossip-scaled joins with scaling="members", and alone is one member
+without a swarm. A row has the mean and the worst score of the members' final models.
 --rates are multiples of the task's learning rate: 0.001 for digits, 0.002 for text.
 """
 
@@ -182,6 +183,14 @@ def all_reduce(run: Run, steps: int) -> list[float]:
     return [workers[0].score()]
 
 
+def alone(run: Run, steps: int) -> list[float]:
+    worker = Worker(TASKS[run.task](run.split, run.share), 0, run.seed, run.rate)
+    for _ in range(steps):
+        worker.find_gradients()
+        worker.optimizer.step()
+    return [worker.score()]
+
+
 def _average(copies: Sequence[Sequence[Any]]) -> None:
     for same in zip(*copies, strict=True):
         mean = torch.stack(same).mean(0)
@@ -198,7 +207,7 @@ def member(run: Run, number: int, steps: int, shared: Any, folder: str) -> None:
     ticket = tickets.get(timeout=PATIENCE_S) if number else ""
     joined = gossip.torch.join(
         worker.model, worker.optimizer, ticket, steps=steps * task.members, listen="tcp://127.0.0.1:0",
-        folder=Path(folder, f"{number}"),
+        folder=Path(folder, f"{number}"), scaling="members" if run.method == "gossip-scaled" else "none",
     )  # fmt: skip
     with joined as swarm:
         if not number:
@@ -226,12 +235,15 @@ def live(run: Run, steps: int) -> list[float]:
     return found
 
 
+METHODS = {"all-reduce": all_reduce, "gossip": live, "gossip-scaled": live, "alone": alone}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
     parser.add_argument("--splits", nargs="+", choices=[*NON_IID, *IID], default=["unlike", "random"])
-    parser.add_argument("--methods", nargs="+", choices=["all-reduce", "gossip"], default=["all-reduce", "gossip"])
+    parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["all-reduce", "gossip"])
     parser.add_argument("--share", nargs="+", type=float, default=[0.0], help="part of all data that everybody has")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--steps", type=int, default=300, help="of each member")
@@ -241,7 +253,7 @@ def main() -> None:
     rows: list[dict[str, Any]] = []
     for asked in itertools.product(given.tasks, given.splits, given.share, given.methods, given.rates, given.seeds):
         run, began = Run(*asked), time.monotonic()
-        scores = (live if run.method == "gossip" else all_reduce)(run, given.steps)
+        scores = METHODS[run.method](run, given.steps)
         worst = max(scores) if run.task == "text" else min(scores)
         rows.append(
             run._asdict()

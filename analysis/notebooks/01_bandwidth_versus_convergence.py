@@ -6,12 +6,18 @@
 # Links and clocks are modelled.
 
 # %%
+import contextlib
+import io
 import os
+import sys
 from tempfile import TemporaryDirectory, mkdtemp
 
 from matplotlib import pyplot
 
 import gossip
+
+sys.path.append("..")
+from time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with small swarms
@@ -113,3 +119,37 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** more bytes make better nodes, but both curves bend. The first megabytes are worth many points each,
 # the last ones a fraction of one (each step to the right is ten times as many).
+
+# %% [markdown]
+# ## Bytes buy time
+#
+# Now every node has all ten digits, so one node can do the job alone, and more nodes are there to finish sooner. With
+# `scaling = "members"` they raise the learning rate as far as their exchanges keep their models close. Each point is
+# the shortest run that ends at the single node's accuracy, under an upload cap.
+
+# %%
+ALONE = {
+    "name": "digits",
+    "model": {"preset": "mlp"},
+    "train": {"samples": 3_000 if IS_SMALL else 24_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},
+}
+nodes, caps = (2, ("10 mbit/s",)) if IS_SMALL else (8, ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"))
+figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
+points = {}
+with contextlib.redirect_stderr(io.StringIO()):  # a line for each run
+    for cap in caps:
+        runs = WholeRuns(
+            ALONE | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
+        )
+        alone = runs.alone(1.0)
+        if end := runs.first_at(alone.accuracy, Swarm(GOSSIP, nodes)):
+            points[cap] = end.bytes_sent / 1e6, alone.seconds / end.seconds
+panel.plot(*zip(*points.values(), strict=True), "o-")
+for cap, point in points.items():
+    panel.annotate(cap, point, (6, -12), textcoords="offset points", fontsize=8)
+panel.set(xlabel="MB sent by each node", ylabel=f"times sooner, {nodes} nodes", xlim=(0, 14), ylim=(1, 4))
+pyplot.show()
+
+# %% [markdown]
+# **What to see:** the first two megabytes buy most of the speed-up, and five times as many buy a little more. Each
+# point is from two seeds, and uncertain by about a tenth. `upload` sets the price that a node is willing to pay.

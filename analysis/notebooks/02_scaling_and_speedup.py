@@ -2,7 +2,8 @@
 # # Scaling and speedup
 #
 # Would more nodes help me? `analysis/speedup.py` answers that for any experiment. Here it does so for drawn digits
-# and a small network, in batches of 8. Every time is that of a whole run, at the best of three learning rates.
+# and a small network, in batches of 8. Every time is that of a whole run. The single node has its best learning
+# rate, which the swarms raise by themselves (`scaling = "members"`).
 
 # %%
 import json

@@ -20,6 +20,7 @@ import pytest
 import speedup
 import traffic
 from speedup import Point
+from time_to_accuracy import End, interpolated
 
 import gossip
 from gossip.runs.timeline import moments_of
@@ -225,10 +226,10 @@ def test_the_time_to_an_accuracy_is_read_between_runs() -> None:
 
     A longer run that ended worse is ignored.
     """
-    ends = [(10.0, 0.5), (20.0, 0.4), (40.0, 0.9)]
-    assert speedup.seconds_to(0.7, ends) == pytest.approx(20.0)
-    assert speedup.seconds_to(0.3, ends) == 10.0
-    assert speedup.seconds_to(0.95, ends) is None
+    ends = [End(10.0, 0.5, 100, 1), End(20.0, 0.4, 200, 5), End(40.0, 0.9, 400, 9)]
+    assert interpolated(0.7, ends) == pytest.approx(End(20.0, 0.7, 200, 3))
+    assert interpolated(0.3, ends) == ends[0]
+    assert interpolated(0.95, ends) is None
 
 
 def test_who_asks_for_more_nodes_gets_an_answer() -> None:
