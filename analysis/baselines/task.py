@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.store import Dataset, load_dataset
-from gossip.models.interface import FlatModel, segments_of
+from gossip.models.interface import FlatModel, hidden_weights_of, segments_of
 from gossip.sim.simulation import modelled_step_s
 from gossip.spec import Experiment
 from gossip.spec.sections import TrainSpec
@@ -65,7 +65,7 @@ class Learner:
         self.gradient = np.zeros_like(self.x)
         self.steps, self.steps_total = 0, steps_total
         self._task = task
-        self._optimizer = Optimizer(task.train, segments_of(task.model), len(self.x))
+        self._optimizer = Optimizer(task.train, segments_of(task.model), len(self.x), hidden_weights_of(task.model))
         self._batches = Batches(
             task.dataset, task.shards[shard], task.train.batch_first, order_seed, task.train.augmentation
         )

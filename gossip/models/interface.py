@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.models.layout import Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,15 @@ class Normalising(Protocol):
 
 
 @runtime_checkable
+class Deep(Protocol):
+    """A model that may have hidden layers."""
+
+    @property
+    def hidden_weights(self) -> Sequence[Slot]:
+        """The weight matrices that learn, but for the output layer's, in the order of the vector."""
+
+
+@runtime_checkable
 class Diagnosing(Protocol):
     """A model that can tell why its loss is not finite."""
 
@@ -118,6 +128,11 @@ def knows_start(model: FlatModel) -> bool:
 def variances_of(model: FlatModel) -> Sequence[tuple[slice, slice]]:
     """Of each batch normalisation, where the vector has its running means, and their variances."""
     return model.running_variances if isinstance(model, Normalising) else ()
+
+
+def hidden_weights_of(model: FlatModel) -> Sequence[Slot]:
+    """The weight matrices of hidden layers that learn; none for a model that does not say."""
+    return model.hidden_weights if isinstance(model, Deep) else ()
 
 
 def segments_of(model: FlatModel) -> NDArray[np.void]:

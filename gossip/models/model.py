@@ -125,6 +125,13 @@ class Model:
         }
 
     @property
+    def hidden_weights(self) -> Sequence[Slot]:
+        """The weights of convolutions and dense layers that learn, but for those of the last one."""
+        learnt = {span.start for span in self.weights.values()}
+        matrices = [slot for slot in self.layout.values() if len(slot.shape) > 1]
+        return [slot for slot in matrices[:-1] if slot.start in learnt]
+
+    @property
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
         """Of each batch normalisation, where the vector has its running means, and their variances."""
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}

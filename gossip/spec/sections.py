@@ -76,17 +76,15 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         Meta(description='a whole number from 1 to 65536, or "auto"'),
     ] = 32
     optimizer: Annotated[
-        Literal["sgd", "nesterov", "adamw"],
-        Meta(description='"sgd", "nesterov" or "adamw" (which wants a learning_rate of about 0.001)'),
+        Literal["sgd", "nesterov", "muon", "adamw"],
+        Meta(description='"sgd", "nesterov", "muon" or "adamw" (which wants a learning_rate of about 0.001)'),
     ] = "sgd"
     learning_rate: Annotated[float, Meta(gt=0, le=100, description="a number above 0, at most 100")] = 0.1
     scaling: Annotated[
         Literal["none", "members"],
         Meta(description='"members", where learning_rate is that of one node and grows with the swarm; or "none"'),
     ] = "none"
-    momentum: Annotated[float, Meta(ge=0, lt=1, description="a number from 0 to below 1, used by sgd and nesterov")] = (
-        0.9
-    )
+    momentum: Annotated[float, Meta(ge=0, lt=1, description="a number from 0 to below 1, not used by adamw")] = 0.9
     weight_decay: Annotated[float, Meta(ge=0, le=1, description="a number from 0 to 1")] = 0.0
     clip: Annotated[
         float,

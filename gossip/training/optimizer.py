@@ -1,7 +1,7 @@
-"""Optimizers as chains of small links, each with its own state: clipping, gradient descent with momentum, AdamW.
+"""Optimizers as chains of small links, each with its own state: clipping, SGD with momentum, Muon, AdamW.
 
 A link is a pair (init, update). A chain calls its links in turn on the same step. Their state arrays have names, which
-are also the names in a checkpoint. The arithmetic is in gossip.kernels.optimizer.
+are also the names in a checkpoint. The arithmetic is in gossip.kernels.
 
 Exchanges may average the momentum, and a joining node is given it. Of Adam's moments they average the second only:
 averaging the first one too destroyed training in three of three runs. Neither is given to a joining node. In the 8 bits
@@ -12,20 +12,23 @@ again whenever part of x is loaded from another node.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.kernels import muon as muon_kernels
 from gossip.kernels import optimizer as kernels
 from gossip.mixing.second_moments import SecondMoments, least
+from gossip.models.layout import Slot
 from gossip.spec.sections import TrainSpec
 
 Vector = NDArray[np.float32]
 State = dict[str, Vector]  # by name, each as long as x
 
 BETAS, EPSILON = (0.9, 0.999), 1e-8  # of Adam, as in its paper
+MUON_SIDE_MAX = 512  # the shorter side of a matrix; the cost grows with its cube, and is 0.2 s a step here
 
 
 # Parameters that a link updates at once, in some 5 ms. Between two parts the trainer serves exchanges: a whole step
@@ -38,7 +41,7 @@ class Step(NamedTuple):
     """One step, as a link sees it. The link may change x and gradient."""
 
     segments: NDArray[np.void]  # SEGMENT rows of gossip.kernels.optimizer
-    parts: list[NDArray[np.void]]  # the same parameters, at most PART at a time
+    parts: list[NDArray[np.void]]  # the same parameters but for Muon's, at most PART at a time
     meanwhile: Callable[[], None]  # called between parts; may change x
     x: Vector
     gradient: Vector
@@ -99,6 +102,23 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Link:
     return Link(lambda length: {"momentum": zeros(length)}, update)
 
 
+def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Link:
+    """Muon for these weights, with a row for each output. Its state is `momentum`, which `sgd` shares for the rest."""
+    rows = np.array([(each.start, *_sides(each)) for each in matrices], muon_kernels.MATRIX)
+    muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)  # compiles now, not in the first step
+
+    def update(step: Step, state: State) -> None:
+        muon_kernels.step(
+            rows, step.x, step.gradient, state["momentum"], float(step.rate), float(momentum), float(decay)
+        )
+
+    return Link(lambda length: {}, update)
+
+
+def _sides(weights: Slot) -> tuple[int, int]:
+    return weights.shape[0], math.prod(weights.shape[1:])
+
+
 def adamw(decay: float) -> Link:
     """Adam with decoupled weight decay. Its state is `mean` and `square`: the gradient's first two moments."""
 
@@ -128,12 +148,24 @@ def zeros(length: int) -> Vector:
     return np.full(length, 0, np.float32)
 
 
-def chain_of(spec: TrainSpec) -> Link:
-    """The optimizer that the spec asks for."""
+def chain_of(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Link:
+    """The optimizer that the spec asks for. matrices: the weights that Muon updates."""
     links = [clip(spec.clip)] if spec.clip else []
     if spec.optimizer == "adamw":
         return chain(*links, adamw(spec.weight_decay))
-    return chain(*links, sgd(spec.momentum, spec.weight_decay, spec.optimizer == "nesterov"))
+    if matrices:
+        links.append(muon(spec.momentum, spec.weight_decay, matrices))
+    return chain(*links, sgd(spec.momentum, spec.weight_decay, is_nesterov=spec.optimizer != "sgd"))
+
+
+def without(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[np.void]:
+    """What is left of the segments without these slots, which are in order and each within one segment."""
+    left = []
+    for start, end, kind in segments.tolist():
+        inner = [edge for slot in slots if start <= slot.start < end for edge in (slot.start, slot.end)]
+        edges = [start, *inner, end]
+        left += [(first, last, kind) for first, last in zip(edges[::2], edges[1::2], strict=True) if first < last]
+    return np.array(left, segments.dtype)
 
 
 def parts_of(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
@@ -158,10 +190,11 @@ class Optimizer:
     arrays: the state, by name. updates: steps since the arrays were all 0. A checkpoint keeps both.
     """
 
-    def __init__(self, spec: TrainSpec, segments: NDArray[np.void], length: int) -> None:
-        """length: of x and gradient, padding included."""
-        self._chain = chain_of(spec)
-        self._segments, self._parts = segments, parts_of(segments)
+    def __init__(self, spec: TrainSpec, segments: NDArray[np.void], length: int, hidden: Sequence[Slot] = ()) -> None:
+        """length: of x and gradient, padding included. hidden: the model's `hidden_weights`, for Muon."""
+        matrices = [each for each in hidden if spec.optimizer == "muon" and min(_sides(each)) <= MUON_SIDE_MAX]
+        self._chain = chain_of(spec, matrices)
+        self._segments, self._parts = segments, parts_of(without(segments, matrices))
         self.arrays = self._chain.init(length)
         self.updates = 0
 

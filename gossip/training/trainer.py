@@ -29,7 +29,16 @@ from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.heterogeneity import are_labels_alike, entropy
 from gossip.mixing.replica import Replica
-from gossip.models.interface import Diagnosing, Evaluation, FlatModel, Layered, knows_start, segments_of, variances_of
+from gossip.models.interface import (
+    Diagnosing,
+    Evaluation,
+    FlatModel,
+    Layered,
+    hidden_weights_of,
+    knows_start,
+    segments_of,
+    variances_of,
+)
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.spec.sections import TrainSpec
@@ -82,7 +91,7 @@ class Trainer:
         self.x = np.zeros(padded, np.float32)  # the replica's, changed in place
         self.x[: model.dim] = model.init(seed)
         self.gradient = np.zeros(padded, np.float32)
-        self.optimizer = Optimizer(spec, segments_of(model), padded)
+        self.optimizer = Optimizer(spec, segments_of(model), padded, hidden_weights_of(model))
         self.replica = Replica(
             self.x,
             self.optimizer,

@@ -1,0 +1,109 @@
+"""A step of Muon: Nesterov's momentum, orthogonalised for each matrix of weights (Jordan et al. 2024, "Muon: an
+optimizer for hidden layers in neural networks").
+
+A few directions dominate a layer's gradient. Orthogonalising gives all of them about the same weight. The result is
+scaled to the length of Nesterov's step (grafting: Agarwal et al. 2020, arXiv 2002.11803), so both optimizers take the
+same learning rate and weight decay.
+
+The products are computed here, not by NumPy: the threads of its BLAS would compete with the trainer's.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gossip.kernels.compiling import kernel
+
+MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])  # in x, row by row
+# Jordan's Newton-Schulz iteration. It brings singular values from 1/500 of the norm on to between 0.68 and 1.21.
+ITERATIONS, LINEAR, CUBIC, QUINTIC = 5, 3.4445, -4.775, 2.0315
+SUMS_IN_ANY_ORDER = {"reassoc", "contract"}
+
+
+@kernel
+def step(matrices, x, gradient, momentum, rate, coefficient, decay):
+    """Update x and momentum, float32[>= dim], in the MATRIX rows. gradient is overwritten there.
+
+    coefficient: of the momentum, below 1. Weights shrink by as much as `decay` shrinks them with Nesterov's momentum.
+    """
+    shrink = np.float32(max(0.0, 1 - rate * decay / (1 - coefficient)))
+    rate, coefficient = np.float32(rate), np.float32(coefficient)
+    for row in range(matrices.size):
+        start, rows, columns = matrices[row].start, matrices[row].rows, matrices[row].columns
+        part = slice(start, start + rows * columns)
+        weights, update, velocity = x[part], gradient[part], momentum[part]
+        for i in range(update.size):
+            velocity[i] = coefficient * velocity[i] + update[i]
+            update[i] += coefficient * velocity[i]
+        orthogonalise(update, rows, columns)
+        for i in range(update.size):
+            weights[i] = shrink * weights[i] - rate * update[i]
+
+
+@kernel
+def orthogonalise(values, rows, columns):
+    """Make the singular values of a matrix about equal, in place, and keep its norm. values: float32[rows * columns].
+
+    The iteration X <- p(X X') X runs on the small matrix X X' alone, and its factors are applied to X once.
+    """
+    norm = norm_of(values)
+    if not 1e-30 < norm < math.inf:
+        return
+    short, long = min(rows, columns), max(rows, columns)
+    down, across = (columns, 1) if rows <= columns else (1, columns)
+    wide, tall = np.empty((short, long), np.float32), np.empty((long, short), np.float32)
+    scale = np.float32(1 / norm)
+    for i in range(short):
+        for j in range(long):
+            wide[i, j] = tall[j, i] = values[i * down + j * across] * scale
+    gram = product(wide, wide)
+    factors = polynomial(gram)
+    factor = factors
+    for _ in range(ITERATIONS - 1):  # all of these are symmetric, and commute
+        gram = product(product(factor, gram), factor)
+        factor = polynomial(gram)
+        factors = product(factor, factors)
+    result = (product(factors, tall) if rows <= columns else product(tall, factors)).ravel()
+    scale = np.float32(norm / norm_of(result))
+    for i in range(values.size):
+        values[i] = scale * result[i]
+
+
+@kernel
+def polynomial(gram):
+    """The factor of one iteration, for gram = X X'."""
+    found = product(gram, gram)
+    for i in range(len(gram)):
+        for j in range(len(gram)):
+            found[i, j] = np.float32(QUINTIC) * found[i, j] + np.float32(CUBIC) * gram[i, j]
+        found[i, i] += np.float32(LINEAR)
+    return found
+
+
+@kernel(fastmath=SUMS_IN_ANY_ORDER)
+def product(left, right):
+    """left @ right.T, as float32[m, n]. left: float32[m, k]. right: float32[n, k]."""
+    (m, inner), n = left.shape, len(right)
+    found = np.empty((m, n), np.float32)
+    for i in range(0, m, 2):
+        below = min(i + 1, m - 1)
+        for j in range(0, n, 2):  # two by two: each number that is loaded serves twice
+            beside = min(j + 1, n - 1)
+            a = b = c = d = np.float32(0)
+            for k in range(inner):
+                a += left[i, k] * right[j, k]
+                b += left[i, k] * right[beside, k]
+                c += left[below, k] * right[j, k]
+                d += left[below, k] * right[beside, k]
+            found[i, j], found[i, beside], found[below, j], found[below, beside] = a, b, c, d
+    return found
+
+
+@kernel(fastmath=SUMS_IN_ANY_ORDER)
+def norm_of(values):
+    total = 0.0
+    for i in range(values.size):
+        total += np.float64(values[i]) * np.float64(values[i])
+    return math.sqrt(total)
