@@ -63,8 +63,9 @@ class Node:
             settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
         )
         self.credit = OfferCredit(self.membership, thresholds.credit)
+        scaling = thresholds.scaling.for_model(settings.has_batch_norm)
         self.rate_scale = RateScale(
-            lambda: self.progress.training_members, settings.scales_rate, settings.warmup, thresholds.scaling
+            lambda: self.progress.training_members, settings.scales_rate, settings.warmup, scaling
         )
         # Only a founder's user has written the experiment, and scaling needs to choose the pace of exchanges.
         is_founder = not (settings.seeds or settings.has_own_optimizer)

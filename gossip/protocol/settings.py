@@ -33,6 +33,7 @@ class RunSettings:
     batch: int = 32
     scales_rate: bool = False  # the learning rate is that of one node, and grows with the swarm
     warmup: float = 0.0  # the share of the run in which it rises
+    has_batch_norm: bool = False  # a scaled learning rate tolerates more distance between such models
     fragments: int  # the number of fragments in which a newcomer receives the model
     checkpoint_every_s: float = 60.0
     holds_out_own: bool = False  # each node tests the model on samples that only it has

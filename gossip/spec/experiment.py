@@ -130,6 +130,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         """The same experiment with another owner; "" for none, as in the file that the swarm was founded with."""
         return msgspec.structs.replace(self, owner=owner)
 
+    @property
+    def has_batch_norm(self) -> bool:
+        """Of the built-in trainer's model; false for a PyTorch model."""
+        return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
+
     def as_begun(self, stored: Path) -> Experiment:
         """The same experiment, without scaling if the run was begun by a version that had none.
 

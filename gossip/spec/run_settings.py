@@ -32,6 +32,7 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         batch=train.batch_first,
         scales_rate=train.scaling == "members",
         warmup=0.0 if experiment.model.torch else train.warmup,  # a user's loop has a schedule of its own
+        has_batch_norm=experiment.has_batch_norm,
         fragments=fragments,
         checkpoint_every_s=experiment.node.checkpoint_every_s,
         holds_out_own=experiment.recipe.is_own,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,15 @@ def test_an_upload_cap_holds_and_lowers_the_factor(spec: Path) -> None:
     sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (free, capped)]
     assert sent[0] > 60_000 and sent[1] < 24_000
     assert sum(factors(capped)) / len(factors(capped)) < 0.8 * sum(factors(free)) / len(factors(free))
+
+
+@pytest.mark.slow
+def test_a_network_with_batch_normalisation_keeps_its_factor_at_a_larger_distance(spec: Path) -> None:
+    layers = ["dense 32", "batchnorm", "relu", "dense classes"]
+    run = simulate(spec, "normalised", SCALED | {"model.layers": layers, "train.learning_rate": 0.2}, delay_s=0.05)
+    statuses = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "status"]
+    apart = [event["rate_scale"] for event in statuses if event["distance"] > 0.1]
+    assert len(apart) > 6 and statistics.median(apart) > 2.5
 
 
 def test_exchanges_take_time_from_steps(spec: Path) -> None:

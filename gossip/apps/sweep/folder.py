@@ -42,7 +42,7 @@ class SweepFolder:
         for point in points:
             if point not in known:
                 self.rows.append((len(self.rows) + 1, point))
-        found = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
+        found: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
         if self.adds_scaling:
             found["adds_scaling"] = True
         try:

@@ -14,6 +14,7 @@ from typing import Any
 
 from gossip.deploy.planning.measured import Measured
 from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
+from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
 from gossip.spec import Experiment
 from gossip.spec.units import duration
@@ -73,18 +74,19 @@ def _point(
     per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
     exchanges = per_s * traffic["step_s"]  # that a node begins per step; it answers as many
     unscaled = rate * found.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
-    scale = _scale(unscaled, nodes) if experiment.train.scaling == "members" else 1.0
+    config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
+    scale = _scale(unscaled, nodes, config) if experiment.train.scaling == "members" else 1.0
     step_s = found.step_s + exchanges * (found.exchange_s + EXCHANGE_OVERHEAD_S)
     sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
     return scale, step_s, sent
 
 
-def _scale(distance: float, nodes: int) -> float:
+def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
     """The factor that agrees with the distance it causes, by bisection. distance: at a factor of 1."""
     low, high = 1.0, ceiling(nodes)
     while high - low > 0.001:
         middle = (low + high) / 2
-        low, high = (middle, high) if scale_at(middle * distance, nodes) > middle else (low, middle)
+        low, high = (middle, high) if scale_at(middle * distance, nodes, config) > middle else (low, middle)
     return low
 
 

@@ -5,7 +5,7 @@ Each node decides these for itself; none is part of the wire format. `analysis/a
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +89,10 @@ class ScalingConfig:
     # learning rate although members no longer follow each other.
     distance_half: float = 0.07
     distance_power: float = 5.0
+    # In place of `distance_half` for networks with batch normalisation. Too high a learning rate lengthens their
+    # weights, which lowers its effect again (Arora et al. 2019, arXiv 1812.03981). So a lower factor hardly brings
+    # their models closer, and only gives up progress.
+    distance_half_normalised: float = 0.25
     distance_aim: float = 0.045  # for which exchanges are paced; bytes fall with its square, and so does the gain
     distance_max: float = 1.0  # that one exchange counts with; higher gives a bad peer more say
     density_max: float = 10.0  # the whole model every 2 steps; more costs more CPU time than it gains
@@ -105,6 +109,10 @@ class ScalingConfig:
     cut_off_gaps: float = 8.0
     gap_min_steps: float = 4.0
     fall_steps: float = 10.0  # time constant of the fall where it is cut off or members are gone; momentum's is as long
+
+    def for_model(self, has_batch_norm: bool) -> ScalingConfig:
+        """These values as they hold for a model."""
+        return replace(self, distance_half=self.distance_half_normalised) if has_batch_norm else self
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
