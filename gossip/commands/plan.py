@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
+
+
+class Milliseconds(click.FloatRange):
+    """A number, which may end in "ms" as the delays of `gossip simulate` do."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(value.lower().removesuffix("ms") if isinstance(value, str) else value, param, ctx)
 
 
 @click.command()
@@ -21,7 +29,7 @@ from click.core import ParameterSource
     default=40.0,
     show_default=True,
     metavar="MS",
-    type=click.FloatRange(min=0),
+    type=Milliseconds(min=0),
     help="Round-trip time between two nodes, in milliseconds.",
 )
 @click.option(

@@ -236,7 +236,7 @@ def lines(found: dict[str, Any]) -> list[str]:
     every, batch = pace["every_steps"], end["batch"]
     speedup = found["speedup"]
     return [
-        f"{found['name']}: {found['parameters']:,} parameters; {nodes} nodes like this machine",
+        f"{found['name']}: {found['parameters']:,} parameters; {nodes} node{'s' * (nodes > 1)} like this machine",
         f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {found['load']:g} "
         f"on {found['cores']} cores",
         "",

@@ -56,10 +56,12 @@ def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s
     # The warm-up is paced for the peak.
     paced_for = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
     points = [_point(experiment, found, nodes, round_trip_s, cap, *both) for both in zip(rates, paced_for, strict=True)]
-    scales, steps_s, step_bytes = zip(*points, strict=True)
+    scales, steps_s, step_bytes, step_shares = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)
     useful = 1 + (scale - 1) / (1 + (round_trip_s / found.step_s / STALE_STEPS) ** 2)
-    steps = alone_steps / min(SHARE_MAX * nodes, GAIN_UNSCALED * useful**GAIN_POWER)
+    gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * useful**GAIN_POWER)
+    mixings = alone_steps * statistics.fmean(step_shares)  # of the whole model; nodes that never mix gain nothing
+    steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
     samples = int(float(f"{steps * nodes * train.batch_first:.2g}"))
     return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
@@ -67,8 +69,8 @@ def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s
 
 def _point(
     experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float, rate: float, paced_for: float
-) -> tuple[float, float, float]:
-    """(factor, seconds per step, bytes per step) at a point of the schedule. rate, paced_for: of its peak."""
+) -> tuple[float, float, float, float]:
+    """The factor, and a step's seconds, bytes and mixed share of the model. rate, paced_for: of the schedule's peak."""
     pace = pace_of(experiment, found, round_trip_s, cap, density_wanted(found, paced_for * ceiling(nodes)))
     traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
     per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
@@ -78,7 +80,7 @@ def _point(
     scale = _scale(unscaled, nodes, config) if experiment.train.scaling == "members" else 1.0
     step_s = found.step_s + exchanges * (found.exchange_s + EXCHANGE_OVERHEAD_S)
     sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
-    return scale, step_s, sent
+    return scale, step_s, sent, 2 * exchanges * pace.blocks
 
 
 def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
@@ -114,6 +116,11 @@ def speedups(
 
 def speedup_lines(found: dict[str, Any], sent: str) -> list[str]:
     """What `speedups` has returned, for a person. sent: its `bytes_sent` as text."""
+    if found["times"] <= 1.0:
+        return [
+            f"speed-up none: one node takes {duration(found['seconds_alone'])}, and these are no sooner.",
+            "         The run is too short, or exchanges are too slow for its steps.",
+        ]
     paying, others = found["nodes_that_pay"], ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in found["by_nodes"])
     together, alone = duration(found["seconds"]), duration(found["seconds_alone"])
     limit = f"beyond {paying} nodes, one more" if paying > 1 else "a second node"
