@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -80,6 +81,8 @@ class LoopMember:
                     raise NetworkError(f"the swarm's model has not come within {STATE_WITHIN_S:.0f} s")
             self._raise_failure()
             self._node.refresh()  # a schedule asks for the progress before the first step
+            if scaling == "members" and not self.scales_rate:
+                warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
         except BaseException:  # Ctrl-C too: nobody holds the member that would end it
             self._node.stop("it could not join")
             raise

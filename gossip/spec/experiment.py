@@ -417,7 +417,7 @@ def _field(value: Any, kind: Any, source: str, key: str) -> Any:
 def _refuse_unknown(table: dict[str, Any], known: tuple[str, ...], source: str, prefix: str) -> None:
     for key, value in table.items():
         if key not in known:
-            near = [f"{name}.{key}" for name, kind in SECTIONS.items() if not prefix and key in kind.__struct_fields__]
+            near = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
             near = near or [prefix + each for each in difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.5)]
             hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(known)}"
             raise SpecError(f"{source}: {prefix}{key} = {value!r}: unknown key; {hint}")

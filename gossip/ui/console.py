@@ -34,7 +34,9 @@ COLOURS = {
     "left": "blue",
 }
 
-SCALING_SUGGESTION = 'tip: with scaling = "members" under [train], more nodes reach the same accuracy sooner'
+SCALING_SUGGESTION = (
+    'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
+)
 
 
 class SwarmView:

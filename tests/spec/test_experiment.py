@@ -113,6 +113,8 @@ def test_a_model_is_a_preset_or_layers_not_both_and_not_neither(tmp_path: Path, 
 
 
 def test_a_key_outside_its_table_is_told_where_it_belongs(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match=r"exchange\.scaling = 'members': unknown key; did you mean train\.scaling\?"):
+        load(written(tmp_path, SMALL + '[exchange]\nscaling = "members"\n'))
     with pytest.raises(SpecError, match=r"samples = 5: unknown key; did you mean train\.samples\?"):
         load(written(tmp_path, f"samples = 5\n{SMALL}"))
 

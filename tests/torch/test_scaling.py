@@ -55,6 +55,15 @@ def test_the_factor_grows_with_a_second_member_and_is_applied_as_the_first_one_s
     assert (max(rates) > 1.2 * RATE) == (scaling == "members")
 
 
+def test_a_joiner_is_told_that_it_cannot_turn_scaling_on(tmp_path: Path) -> None:
+    with (
+        member(tmp_path / "a", steps=10**9) as first,
+        pytest.warns(UserWarning, match="has no effect"),
+        member(tmp_path / "b", first.ticket, scaling="members") as second,
+    ):
+        assert not second.scales_rate
+
+
 @pytest.mark.parametrize("rate", [0.5, "tensor"])
 def test_a_step_is_longer_and_a_scheduler_sees_the_users_own_rate(rate: Any) -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
