@@ -13,7 +13,8 @@ class Milliseconds(click.FloatRange):
     """A number, which may end in "ms" as the delays of `gossip simulate` do."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return super().convert(value.lower().removesuffix("ms") if isinstance(value, str) else value, param, ctx)
+        number: Any = str(value).lower().removesuffix("ms")
+        return super().convert(number, param, ctx)
 
 
 @click.command()
