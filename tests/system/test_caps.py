@@ -28,7 +28,8 @@ def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05
-    assert min(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
+    # One node may begin most exchanges; the other then sends little more than answers, which are smaller than offers.
+    assert max(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
 def test_nodes_exchange_over_slow_links_and_nobody_is_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
