@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from processes import wait_until
 
 from gossip.deploy.clouds import CLOUDS
 from gossip.deploy.clouds.cloud import Notice
@@ -53,7 +54,11 @@ def node_in(folder: Path) -> subprocess.Popen[bytes]:
     """A process that looks like a node of this machine, and leaves when it is asked to."""
     folder.mkdir(exist_ok=True)
     line = [sys.executable, "-I", "-S", "-c", "import time; time.sleep(600)", "gossip", "node", "x"]
-    return subprocess.Popen(line, cwd=folder)
+    process = subprocess.Popen(line, cwd=folder)
+    # The kernel shows its command line only a moment after Popen has returned.
+    shown = Path(f"/proc/{process.pid}/cmdline")
+    wait_until(lambda: shown.read_bytes().endswith(b"\0node\0x\0"), 20.0, "it has its command line")
+    return process
 
 
 def watched(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Thread, list[str]]:

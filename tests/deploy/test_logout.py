@@ -182,7 +182,7 @@ def prepare(root: Path, key: str) -> None:
 
 @pytest.mark.root
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1_800)  # most of it for installing Debian
 def test_a_node_goes_on_after_the_logout(box: Box) -> None:
     """And where ada may not have that, `up` says so, and who can put it right."""
     start = {"nodes": [{"node": "n0", "words": []}], "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}

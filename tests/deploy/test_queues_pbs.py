@@ -94,7 +94,12 @@ def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
     asked["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
     start_jobs(home, asked)
     log = home.nodes / "n0" / "run" / "events.jsonl"
-    wait_until(lambda: log.exists() and '"event":"status"' in log.read_text(), 120.0, "it trains")
+
+    def has_made_a_step() -> bool:
+        """The first status comes before the first step, when there is nothing to save."""
+        return log.exists() and any(event["step"] > 0 for event in read_events(log, names=("status",)))
+
+    wait_until(has_made_a_step, 120.0, "it trains")
     assert stop_jobs(home, {"goodbye_s": 60.0, "purge": False}) == {"stopped": ["n0"], "killed": []}
     last = [event for event in read_events(log) if event["event"] == "finished"]
     assert [event["outcome"] for event in last] == ["left"]

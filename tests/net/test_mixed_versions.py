@@ -43,6 +43,7 @@ def extract_older_version(folder: Path) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """An older member joins a new one, and a new one joins through the older one alone."""
     if importlib.util.find_spec("torch") is None:

@@ -20,7 +20,7 @@ def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node:
     nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **QUICK)]
     nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **QUICK) for shard in range(1, 5)]
     for node in nodes:
-        node.wait_for("status", 90.0, lambda event: event["progress"] >= 0.3)
+        node.wait_for("evaluated", 90.0, lambda event: event["accuracy"] >= 0.92)  # after about 40 % of the run
     joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, **QUICK)
     level = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
     swarm = [min(node.all("evaluated"), key=lambda e: abs(e["t"] - level["t"]))["accuracy"] for node in nodes]

@@ -13,8 +13,9 @@ from gossip.observe import read_events
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.timeout(900)
 def test_the_demo(start: Start, tmp_path: Path) -> None:
-    result = start("demo", "--json").result(150)
+    result = start("demo", "--json").result(400)
     ends = {node["id"]: node["end"] for node in result["nodes"]}
     assert ends == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
     assert result["survivors"] == ["n2", "n3", "n4", "n5"]

@@ -190,7 +190,8 @@ def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spe
     node.wait_for("status", when=lambda e: e["t"] > failed["t"] + 2.5 and e["step"] > step)  # two more attempts
     assert len(node.all("checkpoint_failed")) == 1
     assert node.out.read_text().count("no checkpoint could be written") == 1
-    assert list((node.run / "checkpoints").iterdir()) == []
+    # An attempt may be under way at any one moment.
+    wait_until(lambda: not list((node.run / "checkpoints").iterdir()), 10.0, "no half-written file is left")
     node.interrupt(signal.SIGTERM)
     assert node.wait() == 0
     assert (node.run / "model.safetensors").stat().st_size > 0

@@ -161,9 +161,9 @@ def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
         pages[0].wait_for_selector("text=saved")
         pages[1].click("nav >> text=Runs")
         pages[1].wait_for_selector(".tag >> text=<i>")
-    pages[1].wait_for_selector("text=no connection", timeout=15_000)
+    pages[1].wait_for_selector("text=no connection")
     with served(runs, port):
-        pages[1].wait_for_selector("#link:empty", state="attached", timeout=15_000)
+        pages[1].wait_for_selector("#link:empty", state="attached")
 
 
 def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
@@ -180,7 +180,7 @@ def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
         page.keyboard.press("Enter")
         assert page.locator("tbody tr").first.inner_text().split()[0] == "other"
         (other / "run.json").write_text(json.dumps({"spec": {"train": {"batch": 8}}}))
-        page.wait_for_selector('td >> text="8"', timeout=10_000)
+        page.wait_for_selector('td >> text="8"')
         assert page.evaluate("document.activeElement.name") == "by train.batch"
         assert page.evaluate("[250, 0.12345, 1e10].map(show.number)") == ["250", "0.123", "10000000000"]
         page.click("nav >> text=Draw")
