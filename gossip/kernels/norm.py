@@ -4,11 +4,14 @@ Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are fl
 of samples, groups `gap` numbers apart. `live` is float32[groups][16]: 1 for a sample, 0 for an idle lane, which
 must neither count nor get gradients. `grads` are d loss / d value.
 
-Batch normalisation needs the whole batch. `kept`, float32[5][channels], holds the batch's mean and 1 / deviation (the
-root of variance + epsilon), and room for three factors. The running statistics are in the parameter vector. Their
-"gradient" is their difference from this batch's statistics, so that the optimizer moves them by a fixed share of it.
-So a training step writes to nothing but its gradient, also where several threads share it, and exchanges average the
-statistics like any other parameter.
+Batch normalisation needs the whole batch. `kept`, float32[KEPT][channels], holds the batch's mean and 1 / deviation
+(the root of variance + epsilon), three factors, and r and d. The running statistics are in the parameter vector.
+Their "gradient" is their difference from this batch's statistics, so that the optimizer moves them by a fixed share of
+it. So a training step writes to nothing but its gradient, also where several threads share it, and exchanges average
+the statistics like any other parameter.
+
+A normalised value is multiplied by r, and d is added. They are 1 and 0, except in batch renormalisation (Ioffe 2017,
+arXiv 1702.03275): there they turn the value into what the running statistics would give, and count as constants.
 
 Group normalisation is computed for each sample alone, so its `kept` has a number per lane.
 """
@@ -41,6 +44,8 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 EPSILON = 1e-5
+KEPT, R, D = 7, 5, 6  # rows of `kept`, and those of r and d
+R_MAX, D_MAX = 3.0, 5.0  # as in the paper: beyond them, running statistics are taken to be out of date
 SUMS = types.CPointer(types.float64)
 
 
@@ -85,6 +90,12 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
         kept[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
         statistics_gradient[c] = statistics[c] - mean
         statistics_gradient[layer.channels + c] = statistics[layer.channels + c] - variance * count / max(1, count - 1)
+        r, d = 1.0, 0.0
+        if layer.renormalises:
+            inverse = 1 / math.sqrt(max(np.float32(0), statistics[channels + c]) + EPSILON)
+            r = min(max(math.sqrt(variance + EPSILON) * inverse, 1 / R_MAX), R_MAX)
+            d = min(max((mean - statistics[c]) * inverse, -D_MAX), D_MAX)
+        kept[R * channels + c], kept[D * channels + c] = r, d
 
 
 @shared(LAYER, POINTER, POINTER)
@@ -95,17 +106,18 @@ def batchnorm_recall(row, statistics, kept):
         kept[c] = statistics[c]
         variance = max(np.float32(0), statistics[layer.channels + c])
         kept[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
+        kept[R * layer.channels + c], kept[D * layer.channels + c] = 1, 0
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
 def batchnorm_forward(row, finish, groups, gap, scales, biases, kept, inputs, other, outputs):
-    """outputs = scales * (inputs - mean) / deviation + biases (+ other if layer.adds); finish: PLAIN or RELU."""
+    """outputs = scales * (r * normalised inputs + d) + biases (+ other if layer.adds); finish: PLAIN or RELU."""
     layer = fields(row)
     channels = layer.channels
     factors, constants = ahead(kept, 2 * channels), ahead(kept, 3 * channels)
     for c in range(channels):
-        factors[c] = scales[c] * kept[channels + c]
-        constants[c] = biases[c] - kept[c] * factors[c]
+        factors[c] = scales[c] * kept[R * channels + c] * kept[channels + c]
+        constants[c] = biases[c] + scales[c] * kept[D * channels + c] - kept[c] * factors[c]
     for group in range(groups):
         for pixel in range(layer.height * layer.width):
             at_pixel = group * gap + pixel * channels * LANES
@@ -144,14 +156,14 @@ def batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums):
 def batchnorm_backward(
     row, start, finish, groups, gap, samples, live, scales, kept, sums, inputs, output_grads, input_grads
 ):
-    """input_grads = scales / deviation * (gradient - mean gradient - normalised * mean of gradient * normalised)."""
+    """input_grads = r * scales / deviation * (gradient - its mean - normalised * mean of gradient * normalised)."""
     layer = fields(row)
     channels = layer.channels
     count = samples * layer.height * layer.width
     by_grad, by_value, constants = ahead(kept, 2 * channels), ahead(kept, 3 * channels), ahead(kept, 4 * channels)
     for c in range(channels):
         inverse = np.float64(kept[channels + c])
-        factor = scales[c] * inverse
+        factor = scales[c] * kept[R * channels + c] * inverse
         of_value = -factor * inverse * sums[channels + c] / count
         by_grad[c], by_value[c] = factor, of_value
         constants[c] = -factor * sums[c] / count - of_value * kept[c]

@@ -339,7 +339,8 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
     team.add_up(work.sums, 2 * layer.channels, work)
     if layer.needs_gradient and work.me == 0:
         for c in range(layer.channels):
-            gradient[layer.weights_at + c] += sums[layer.channels + c]
+            r, d = kept[norm.R * layer.channels + c], kept[norm.D * layer.channels + c]
+            gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
             gradient[layer.biases_at + c] += sums[c]
     if layer.keeps_statistics:  # these are constants, so they have no part in the gradients
         work.sums[: 2 * layer.channels] = 0

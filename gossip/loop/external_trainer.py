@@ -19,10 +19,12 @@ from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.loop.mirror import Mirror, Numbers, Vector
+from gossip.loop.short_steps import ShortSteps
 from gossip.mixing.config import EXTERNAL_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.tail_average import TailAverage
 from gossip.models.interface import Evaluation
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.protocol.interface import events as ev
@@ -48,6 +50,7 @@ class UserModel:
     first; with its coefficient. second_moments: Adam's, likewise; whoever changes them keeps them within the bound of
     mixing/second_moments.py. running_variances: of each batch normalisation, where `numbers` has its running means,
     and their variances. loss: the model's on samples that it does not train on, as the model is now.
+    shortens_steps: the loop multiplies its learning rate by `step_share`, and all its steps are in proportion to that.
     """
 
     names: tuple[str, ...]
@@ -57,6 +60,7 @@ class UserModel:
     second_moments: Numbers | None = None
     running_variances: Sequence[tuple[slice, slice]] = ()
     loss: Callable[[], float] | None = None
+    shortens_steps: bool = False
 
 
 class OwnMoments:
@@ -78,7 +82,8 @@ class ExternalTrainer:
     def __init__(self, model: UserModel, seed: int, steps: int = 0, policy: PolicyConfig = EXTERNAL_TRAINER) -> None:
         """steps: that the user has made before, as this member."""
         size = -(-model.numbers.size // BLOCK) * BLOCK
-        self._model, self._mirror = model, Mirror(model.numbers, size, self._correct)
+        self.short_steps = ShortSteps([span for both in model.running_variances for span in both], lambda: self.steps)
+        self._model, self._mirror = model, Mirror(model.numbers, size, self.short_steps)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
         self._squares = None if model.second_moments is None else Mirror(model.second_moments, size)
         momentum, squares = (None if each is None else each.copy for each in (self._momentum, self._squares))
@@ -95,6 +100,8 @@ class ExternalTrainer:
             config=policy,
         )
         self.policy = self.replica.policy  # it has no common samples to try updates on, so it only cuts long ones
+        self.short_steps.policy = self.policy
+        self._tail, self._progress = TailAverage(), 0.0
         self.lock = threading.Lock()  # of x
         self._caught_up = threading.Condition(self.lock)  # see `pause`
         self._is_awaited = self._has_left = self._has_lost_member = False
@@ -208,6 +215,8 @@ class ExternalTrainer:
     def take_mean(self) -> None:
         """Give the model what x is: the swarm's model, or at the end the members' mean. Call it with the lock held."""
         self.replica.mixer.variances.clip(self.x)
+        self.policy.drift = self.policy.control_variates = None
+        self.short_steps.on_copied()
         for mirror in self._mirrors:
             if mirror is not self._squares:  # nobody gives them away: they are our own
                 mirror.give()
@@ -258,9 +267,6 @@ class ExternalTrainer:
         if not self._unfinished:
             self._is_fresh()
 
-    def _correct(self, change: Vector, piece: slice) -> Vector | None:
-        return self.policy.correct(change, piece, self.steps)
-
     def _pay(self, took_s: float) -> None:
         """Take what copying took from its credit, but for a pause that something else has caused.
 
@@ -273,6 +279,9 @@ class ExternalTrainer:
 
     def _is_fresh(self) -> None:
         self._rounds += 1
+        if self.policy.is_non_iid and not self.is_alone and self._progress >= self.policy.config.drift.tail_from:
+            self._tail.add(self.x)
+        self.short_steps.on_copied()
         self._unfinished = []
         self.fresh_at, self._fresh_at_s = self.steps, time.monotonic()
         self.news.set()
@@ -326,8 +335,9 @@ class ExternalTrainer:
         if self.fresh_at > self._fresh_told or (self.steps > self._steps_told and is_due):
             self._fresh_told = self.fresh_at
             self._weigh_blocks()
-            has_lost_member, self._has_lost_member = self._has_lost_member, False
-            self.policy.on_steps(self.fresh_at, has_lost_member or self.is_alone)
+            has_lost_peer, self._has_lost_member = self._has_lost_member or self.is_alone, False
+            can_correct = self._model.shortens_steps and not self.is_alone
+            self.policy.on_steps(self.fresh_at, can_correct=can_correct, has_lost_peer=has_lost_peer)
             return self._report()
         return None
 
@@ -338,7 +348,7 @@ class ExternalTrainer:
             self.policy.on_second_moments(self._squares.copy)
 
     def on_member_gone(self) -> None:
-        """The others' corrections no longer add up to zero, so everybody begins theirs anew."""
+        """The others' control variates no longer add up to zero, so everybody begins theirs anew."""
         self._has_lost_member = True
 
     def pause(self) -> ev.StepsDone:
@@ -353,6 +363,8 @@ class ExternalTrainer:
             self._caught_up.wait_for(lambda: not self._is_awaited, patience_s)
             self._is_awaited = False
         self.may_step.clear()
+        self.policy.on_pause()
+        self._tail.replace(self.x)
         return self._report()
 
     def wake(self) -> None:
@@ -388,6 +400,7 @@ class ExternalTrainer:
 
         The user's schedule asks for the progress itself: `Swarm.progress`.
         """
+        self._progress = progress
         self._tell_at = self._steps_told + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:

@@ -120,6 +120,16 @@ class LoopMember:
         return self._loop.scales_rate
 
     @property
+    def step_share(self) -> float:
+        """The factor on the next step's learning rate: below 1 while drift is corrected (short_steps.py)."""
+        return self._loop.short_steps.share
+
+    @property
+    def is_non_iid(self) -> bool:
+        """Whether exchanges have shown that the members' data are non-IID."""
+        return self._loop.policy.is_non_iid
+
+    @property
     def is_over(self) -> bool:
         """Whether the swarm has made its steps, or its owner has ended it.
 

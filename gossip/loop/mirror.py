@@ -16,8 +16,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 Vector = NDArray[np.float32]
-# Adds to the change that a piece of the user's numbers is about to get. Returns what the copy shall not show of that.
-Correct = Callable[[Vector, slice], Vector | None]
 UNDER_WAY_MAX = 8  # pieces that a graphics card copies at once: each takes 2 MB of pinned memory
 
 
@@ -49,26 +47,36 @@ class Numbers(Protocol):
         """Replace the numbers by `exact`, and write to `rounded` what they are now."""
 
 
-def _uncorrected(change: Vector, piece: slice) -> None:
-    return None
+class Ahead(Protocol):
+    """Lets the copy run ahead of the user's numbers. Vectors are float32, as long as the piece."""
+
+    @property
+    def is_extending(self) -> bool:
+        """Whether `extend` is to be called."""
+
+    def lead(self, copy: Vector, piece: slice) -> Vector | None:
+        """May add to this piece of the copy. Returns by how much it is meant to be ahead; None for nothing."""
+
+    def extend(self, moved: Vector, piece: slice) -> None:
+        """The user has changed the piece by so much. Lengthen that, in place, to what the copy gets."""
 
 
 class Mirror:
     """copy: float32[size], zeros beyond the numbers. Whoever calls a method or uses the copy holds the same lock."""
 
-    def __init__(self, numbers: Numbers, size: int, correct: Correct = _uncorrected) -> None:
+    def __init__(self, numbers: Numbers, size: int, ahead: Ahead | None = None) -> None:
         self.copy = np.zeros(size, np.float32)
         self.is_finite = True  # every number copied so far was
         self._numbers = numbers
-        self._correct: Correct = _uncorrected  # the first copy only reads
-        # The user's numbers as the copy knows them. What the copy has beyond them is still to be added to them.
+        self._ahead: Ahead | None = None  # the first copy only reads
+        # The user's numbers as the copy knows them. What it has beyond them and its lead is still to be added.
         self._known = np.zeros(size, np.float32)
         longest = max(piece.stop - piece.start for piece in numbers.pieces)
         self._exact, self._rounded = np.empty((2, longest), np.float32)
         self._next = 0  # piece to begin with in this round
-        self._under_way: deque[tuple[int, Vector | None]] = deque()  # pieces, and what the copy shall not show of each
+        self._under_way: deque[int] = deque()  # pieces
         self.refresh()
-        self._correct = correct
+        self._ahead = ahead
 
     def turn(self, has_time: Callable[[], bool] = lambda: True, waits: bool = False) -> bool:
         """Begin or end pieces, at least one, while there is time. True once a round over all of them is complete.
@@ -78,8 +86,8 @@ class Mirror:
         if self._next == 0:
             self._numbers.check()
         while self._is_unfinished:
-            if self._under_way and (waits or self._numbers.is_ready(self._under_way[0][0])):
-                self._end(*self._under_way.popleft())
+            if self._under_way and (waits or self._numbers.is_ready(self._under_way[0])):
+                self._end(self._under_way.popleft())
             elif self._next < len(self._numbers.pieces) and len(self._under_way) < UNDER_WAY_MAX:
                 self._begin(self._next)
                 self._next += 1
@@ -99,7 +107,7 @@ class Mirror:
     def break_off(self) -> None:
         """End the round that is under way, so that others may use the numbers. The copy stays as it is."""
         while self._under_way:
-            self._end(*self._under_way.popleft(), is_wanted=False)
+            self._end(self._under_way.popleft(), is_wanted=False)
         self._next = 0
 
     def give(self) -> None:
@@ -120,23 +128,29 @@ class Mirror:
     def _begin(self, number: int) -> None:
         piece = self._numbers.pieces[number]
         change = self._exact[: piece.stop - piece.start]
+        lead = None if self._ahead is None else self._ahead.lead(self.copy[piece], piece)
         np.subtract(self.copy[piece], self._known[piece], out=change)
         self._known[piece] = self.copy[piece]
-        self._under_way.append((number, self._correct(change, piece)))
+        if lead is not None:
+            change -= lead
+            self._known[piece] -= lead
+        self._under_way.append(number)
         self._numbers.begin(number, change)
 
-    def _end(self, number: int, hidden: Vector | None, is_wanted: bool = True) -> None:
+    def _end(self, number: int, is_wanted: bool = True) -> None:
         piece = self._numbers.pieces[number]
         exact, rounded = (array[: piece.stop - piece.start] for array in (self._exact, self._rounded))
         self._numbers.end(number, exact, rounded)
         if not is_wanted:
             return
-        if hidden is not None:
-            exact -= hidden
-            rounded -= hidden
         copy, known = self.copy[piece], self._known[piece]
-        np.subtract(copy, known, out=known)  # what exchanges have changed since `_begin`
-        np.add(exact, known, out=copy)
+        if self._ahead is not None and self._ahead.is_extending:
+            moved = np.subtract(exact, known, out=known)
+            self._ahead.extend(moved, piece)
+            copy += moved
+        else:
+            np.subtract(copy, known, out=known)  # the lead, and what exchanges have changed since `_begin`
+            np.add(exact, known, out=copy)
         np.copyto(known, rounded)
         with np.errstate(over="ignore", invalid="ignore"):
             self.is_finite = self.is_finite and math.isfinite(float(np.dot(exact, exact)))

@@ -132,16 +132,41 @@ class HeterogeneityConfig:
     known_from: int = 20  # until then data count as non-IID: to learn that late costs more than some bytes
     direction_weight: float = 0.2  # of a block's newest update in its mean; lower remembers longer
     cosine_weight: float = 0.02  # of the newest exchange in the cosine; higher reacts sooner, and is noisier
-    # Above this cosine data count as non-IID for so many exchanges, because drift correction removes the very signal.
+    # Above this cosine data count as non-IID for so many exchanges, because dense exchanges weaken the very signal.
     # Not in the first exchanges: whoever began a moment earlier pulls the others steadily, whatever their data.
     latch_above: float = 0.07
     latch_for: int = 1_000
     latch_from: int = 60
+    # Steps before anything acts on non-IID data. Running statistics take about as many to forget their initial values.
+    acts_from_steps: int = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriftConfig:
     """The correction of drift between exchanges: drift.py."""
+
+    enabled: bool = True  # it takes as much memory as the model, and twice that in the built-in trainer
+    # Share of a member's own steps that is held back. Less leaves drift; more makes gradients stale, and momentum
+    # overshoot. Adam's steps are bounded, so it bears more.
+    held_share: float = 0.5
+    held_share_adam: float = 0.7
+    # The most steps in which as many blocks as the model has must be mixed. Over longer periods members solve their own
+    # tasks even with shorter steps, and x overshoots: SGD then diverges.
+    period_max: float = 8.0
+    period_max_adam: float = 24.0
+    # What is left at least of a block's range after an exchange, while non-IID data are mixed that often. Their drift
+    # comes in bursts, and a block that cannot be read drifts on just when it matters. Higher quantises more coarsely.
+    range_kept: float = 0.97
+    # Progress from which a user's loop averages its model over time (tail_average.py). Earlier includes models that
+    # have learnt less; later covers too few swings.
+    tail_from: float = 0.9
+    ends_at: float = 1.5  # times the longest periods; closer to 1 switches back and forth
+    memory_periods: float = 4.0  # over which the period is measured; fewer are noisy, and more end the correction late
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ControlVariatesConfig:
+    """The correction of steady drift: control_variates.py. With the built-in trainer's SGD it costs accuracy."""
 
     enabled: bool = False  # it takes as much memory as the model
     # Share of an update that is added to each later step. Copies of a user's model are some steps old, so more
@@ -156,9 +181,6 @@ class DriftConfig:
     kept_per_step: float = 0.997
     kept_per_exchange: float = 0.99
     period_decay: float = 0.8  # of the longest recent period between a block's exchanges; higher is more cautious
-    # Steps of a user's loop that are corrected before they are made, since its model changes only when it is copied.
-    # With 0, three members with different digits end 0.7 point lower in lockstep, and about 0.1 live.
-    advance_steps_max: int = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,8 +200,11 @@ class PolicyConfig:
     trust: TrustConfig = field(default_factory=TrustConfig)
     heterogeneity: HeterogeneityConfig = field(default_factory=HeterogeneityConfig)
     drift: DriftConfig = field(default_factory=DriftConfig)
+    control_variates: ControlVariatesConfig = field(default_factory=ControlVariatesConfig)
     offer: OfferConfig = field(default_factory=OfferConfig)
 
 
 BUILT_IN_TRAINER = PolicyConfig()
-EXTERNAL_TRAINER = PolicyConfig(drift=DriftConfig(enabled=True), offer=OfferConfig(by_importance=True))
+EXTERNAL_TRAINER = PolicyConfig(
+    control_variates=ControlVariatesConfig(enabled=True), offer=OfferConfig(by_importance=True)
+)

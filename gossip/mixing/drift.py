@@ -1,9 +1,14 @@
-"""Keeps a member with non-IID data from drifting away between two exchanges.
+"""Keeps a member with non-IID data from drifting towards its own classes between two exchanges.
 
-Such a member's own steps keep leading away from the others' in the same direction, and exchanges pull it back. So a
-little of each update is added to all later steps, until there is nothing left to pull back. These are the control
-variates of SCAFFOLD (Karimireddy et al. 2020, arXiv:1910.06378), learnt from exchanges, so they cost no bytes. Two
-partners get opposite updates, so all members' corrections add up to about zero.
+A few steps are enough for a model to favour the classes of its batches. From then on its gradients say little about
+what tells these classes from the others'. So a member computes gradients at a point that lacks half of those of its own
+steps that the others have not received yet:
+
+    point = x - held        a step s:  x += s, held += s / 2        an exchange of a block:  its held is halved
+
+x, which peers see, makes every step in full, so the mean of all models learns as fast as without this. The effect is
+that of a smaller learning rate on clients and a larger one on the server (Karimireddy et al. 2020, arXiv 1910.06378,
+section 3), without a server, and it costs no bytes.
 """
 
 from __future__ import annotations
@@ -15,47 +20,42 @@ from numpy.typing import NDArray
 
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DriftConfig
-from gossip.mixing.update import Update, Vector
+from gossip.mixing.update import Vector
 
 
 class DriftCorrection:
-    """What is added to each step of one member. Takes as much memory as the model."""
+    """held: float32[n_blocks * BLOCK], by which x is ahead of the point where gradients are computed."""
 
-    def __init__(self, n_blocks: int, steps: int, config: DriftConfig, statistics: Sequence[slice] = ()) -> None:
-        """steps: that the member has made. statistics: parts of the model that are measured, and not learnt."""
-        self._config = config
-        self._per_step = np.zeros((n_blocks, BLOCK), np.float32)
-        self._began_at = self._steps = steps
-        self._given: dict[int, tuple[int, int]] = {}  # by a piece's start: steps at its last turn, and steps advanced
-        self._mixed_at = np.full(n_blocks, steps, np.int64)
-        self._periods = np.zeros(n_blocks, np.float32)  # steps between a block's exchanges: the longest recent one
+    def __init__(self, n_blocks: int, statistics: Sequence[slice] = ()) -> None:
+        """statistics: parts of the model that are measured, and not learnt. Nothing of them is held back."""
+        self.held = np.zeros(n_blocks * BLOCK, np.float32)
         self._statistics = statistics
 
-    def add(self, update: Update, failed: NDArray[np.bool_]) -> None:
-        """Learn from an update. failed: bool[its blocks], true where nothing was mixed."""
-        config, blocks = self._config, update.blocks[~failed]
-        since = self._steps - self._mixed_at[blocks]
-        self._periods[blocks] = np.maximum(config.period_decay * self._periods[blocks], since)
-        self._mixed_at[blocks] = self._steps
-        gains = config.share_max / np.maximum(self._periods[blocks], config.share_max / config.gain)
-        added = update.levels[~failed] * (gains * update.by[~failed]).astype(np.float32)[:, None]
-        self._per_step[blocks] = np.float32(config.kept_per_exchange) * self._per_step[blocks] + added
+    def hold(self, change: Vector, piece: slice) -> None:
+        """This piece of x has changed by so much more than the point, float32."""
+        self.held[piece] += change
         for part in self._statistics:
-            self._per_step.reshape(-1)[part] = 0.0
+            self.held[part] = 0.0
 
-    def add_to(self, change: Vector, piece: slice, steps: int, in_advance: bool = True) -> Vector:
-        """Add the correction that is due to `change`, float32: a piece of the model, or what that is about to get.
+    def on_mixed(self, blocks: NDArray[np.int32]) -> None:
+        """A partner has taken over half of what we have learnt in these blocks."""
+        self.held.reshape(-1, BLOCK)[blocks] *= np.float32(0.5)
 
-        That is what its steps so far still lack and, with `in_advance`, as much again for the next ones. Returns the
-        advance, as long as the piece: peers must not see it. steps: all that the member has made.
-        """
-        before, advanced = self._given.get(piece.start, (self._began_at, 0))
-        decay = self._config.kept_per_step
-        kept = decay ** (steps - before)
-        advance = min(steps - before, self._config.advance_steps_max) if in_advance else 0
-        self._given[piece.start], self._steps = (steps, advance), steps
-        per_step = self._per_step.reshape(-1)[piece]
-        times = (1 - kept) / (1 - decay)  # the sum of a geometric series
-        change += np.float32(times - advanced + kept * advance) * per_step
-        per_step *= np.float32(kept)
-        return np.float32(advance) * per_step
+
+class MixingPeriod:
+    """Tells whether the model is mixed often enough for drift correction."""
+
+    def __init__(self, n_blocks: float, steps_max: float, config: DriftConfig) -> None:
+        """n_blocks: that are exchanged. steps_max: the longest period, in which as many are mixed, to begin with."""
+        self._n_blocks, self._steps_max, self._config = n_blocks, steps_max, config
+        self._steps = self._blocks = 0.0  # both of the last few periods
+        self.is_short = False
+
+    def on_mixed(self, blocks: int) -> None:
+        self._blocks += blocks
+
+    def on_steps(self, made: int) -> None:
+        kept = (1 - 1 / (self._config.memory_periods * self._steps_max)) ** made
+        self._steps, self._blocks = kept * self._steps + made, kept * self._blocks
+        longest = self._steps_max * (self._config.ends_at if self.is_short else 1.0)
+        self.is_short = self._blocks > 0.0 and self._steps * self._n_blocks <= longest * self._blocks

@@ -284,6 +284,8 @@ class Mixer:
             levels[:] = share = 0
         if share < 1.0:  # otherwise the next update could be that much longer
             self.ranges[blocks] = ranges + np.float32(share) * (self.ranges[blocks] - ranges)
+        if kept := self.policy.range_kept:
+            self.ranges[blocks] = np.maximum(self.ranges[blocks], np.float32(kept) * ranges)
         return share
 
     def give_up(self, blocks: np.ndarray) -> None:

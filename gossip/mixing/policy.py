@@ -3,13 +3,14 @@
 The mixer does the arithmetic of an exchange, and asks its policy at each decision. The built-in trainer and a user's
 loop get the same `ExchangePolicy` from their `Replica`; they differ in its config, and in what they can tell it.
 
-    update -> Trust -> what stays of it -> UpdateAlignment -> non-IID? -> more exchanges
-    (protocol/exchanging/density.py)
-                                        |                             \\-> DriftCorrection on
-                                        \\-> DriftCorrection -> added to later steps
+    update -> Trust -> what stays of it -> UpdateAlignment, or the labels -> non-IID?
 
-Drift correction removes the alignment that switched it on, so `UpdateAlignment` latches. Trust measures almost the same
-cosine for each single peer, and follows that peer less only if it exceeds what the other peers show.
+Non-IID data bring dense exchanges (protocol/exchanging/density.py), batch renormalisation (kernels/norm.py) and, where
+the model is mixed often enough, drift correction (drift.py). A user's loop gets control variates too
+(control_variates.py).
+
+Trust measures almost the same cosine as `UpdateAlignment` for each single peer, and follows that peer less only if it
+exceeds what the other peers show.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.mixing.config import PolicyConfig
-from gossip.mixing.drift import DriftCorrection
+from gossip.mixing.control_variates import ControlVariates
+from gossip.mixing.drift import DriftCorrection, MixingPeriod
 from gossip.mixing.heterogeneity import UpdateAlignment
 from gossip.mixing.second_moments import importance
 from gossip.mixing.trust import Trust
@@ -34,6 +36,8 @@ AGE_SCORE = np.float32(1e-30)
 
 class Policy:
     """What a mixer asks of its policy. These answers are plain gossip averaging: every peer is followed in full."""
+
+    range_kept = 0.0  # the least share of a block's range that an exchange leaves
 
     def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
         """A new float32[blocks], not negative where `drift` is not: the blocks with the highest scores are offered.
@@ -62,14 +66,32 @@ class Policy:
 class ExchangePolicy(Policy):
     """The policy that ships. Only the trainer's thread changes it; other threads may read properties and `correct`."""
 
-    def __init__(self, n_blocks: int, config: PolicyConfig, statistics: Sequence[slice], has_own_data: bool) -> None:
-        """statistics: where x has running statistics. has_own_data: other members' labels are unknown."""
+    def __init__(
+        self,
+        n_blocks: int,
+        config: PolicyConfig,
+        statistics: Sequence[slice],
+        has_own_data: bool,
+        *,
+        exchanged_blocks: float | None = None,
+        is_adam: bool = False,
+    ) -> None:
+        """statistics: where x has running statistics. has_own_data: other members' labels are unknown.
+
+        exchanged_blocks: those that are not frozen; None for all.
+        """
         self.config = config
         self.trust = Trust(config.trust, statistics)
-        self._n_blocks, self._statistics, self._has_own_data = n_blocks, statistics, has_own_data
-        is_watched = has_own_data or config.drift.enabled
-        self._alignment = UpdateAlignment(n_blocks, config.heterogeneity) if is_watched else None
-        self._correction: DriftCorrection | None = None
+        self.is_non_iid = False  # known to be so, and others are there
+        self.held_share = config.drift.held_share_adam if is_adam else config.drift.held_share
+        self.drift: DriftCorrection | None = None  # the trainer's thread may replace it at any time
+        self.control_variates: ControlVariates | None = None  # likewise
+        self._n_blocks, self._statistics = n_blocks, statistics
+        self._alignment = UpdateAlignment(n_blocks, config.heterogeneity) if has_own_data else None
+        steps_max = config.drift.period_max_adam if is_adam else config.drift.period_max
+        self._period = MixingPeriod(exchanged_blocks or n_blocks, steps_max, config.drift)
+        self._steps: int | None = None
+        self._has_mixed = False
         self._importance: Vector | None = None  # float32[blocks], positive
 
     # -- For the mixer -------------------------------------------------------------------------------
@@ -84,15 +106,20 @@ class ExchangePolicy(Policy):
         return self.trust.accepts(update, *vectors)
 
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
-        for learner in (self._alignment, self._correction):
+        for learner in (self._alignment, self.control_variates):
             if learner is not None:
                 learner.add(update, failed)
+        mixed = update.blocks[~failed]
+        self._has_mixed = True
+        self._period.on_mixed(mixed.size)
+        if self.drift is not None:
+            self.drift.on_mixed(mixed)
 
     # -- For the trainer -----------------------------------------------------------------------------
 
     @property
     def seems_non_iid(self) -> bool:
-        return self._has_own_data and self._alignment is not None and self._alignment.seems_non_iid
+        return self._alignment is not None and self._alignment.seems_non_iid
 
     @property
     def seems_iid(self) -> bool:
@@ -111,38 +138,52 @@ class ExchangePolicy(Policy):
     def on_new_state(self) -> None:
         """Training begins or goes on, perhaps with another x."""
         self.trust.forget_updates()
-        self._correction = None
+        self.drift = self.control_variates = None
+
+    def on_pause(self) -> None:
+        """No steps follow, so ranges may shrink as fast as the models meet."""
+        self.range_kept = 0.0
 
     def on_second_moments(self, squares: Vector) -> None:
         """Take Adam's second moments, float32[n * BLOCK], to weight blocks by them."""
         if self.config.offer.by_importance:
             self._importance = importance(squares, self.config.offer.importance_min)
 
-    def on_steps(self, steps: int, has_lost_peer: bool = False) -> None:
-        """Correct drift from when updates point the same way until they point back and forth.
+    def on_steps(
+        self, steps: int, *, labels_differ: bool = False, can_correct: bool = True, has_lost_peer: bool = False
+    ) -> None:
+        """Decide `is_non_iid` and `drift`. steps: that x contains.
 
-        steps: that x contains. has_lost_peer: the corrections of the remaining members no longer add up to zero, so
-        each begins anew.
+        labels_differ: from the others', where those are known. With own data, it goes by updates instead: from when
+        they point the same way until they point back and forth. can_correct: the trainer can hold back its steps.
+        has_lost_peer: the control variates of the remaining members no longer add up to zero, so each begins anew.
         """
-        if self._alignment is None or not self.config.drift.enabled:
-            return
-        if has_lost_peer or self._alignment.seems_iid:
-            self._correction = None
-        elif self._correction is None and self._alignment.value > self.config.heterogeneity.non_iid_above:
-            self._correction = DriftCorrection(self._n_blocks, steps, self.config.drift, self._statistics)
-
-    def correct(self, change: Vector, piece: slice, steps: int, in_advance: bool = True) -> Vector | None:
-        """`DriftCorrection.add_to`; None while drift is not corrected."""
-        correction = self._correction  # the trainer's thread may drop it at any time
-        return None if correction is None else correction.add_to(change, piece, steps, in_advance)
+        self._period.on_steps(0 if self._steps is None else max(0, steps - self._steps))
+        self._steps, config = steps, self.config.heterogeneity
+        if self._alignment is None:
+            differ = labels_differ
+        else:
+            differ = not self.seems_iid if self.is_non_iid else self._alignment.value > config.non_iid_above
+        self.is_non_iid = differ and self._has_mixed and steps >= config.acts_from_steps
+        if has_lost_peer or not (self.is_non_iid and self.config.control_variates.enabled):
+            self.control_variates = None
+        elif self.control_variates is None:
+            self.control_variates = ControlVariates(
+                self._n_blocks, steps, self.config.control_variates, self._statistics
+            )
+        is_dense = self.is_non_iid and self._period.is_short
+        self.range_kept = self.config.drift.range_kept if is_dense else 0.0
+        if not (is_dense and can_correct and self.config.drift.enabled):
+            self.drift = None
+        elif self.drift is None:
+            self.drift = DriftCorrection(self._n_blocks, self._statistics)
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         """What the policy has concluded, as plain JSON: the record of each peer, and whether data are IID.
 
-        Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again. A
-        drift correction begins anew in any case: the others have dropped theirs when this member left.
+        Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again.
         """
         return {"trust": self.trust.state()} | ({"alignment": self._alignment.state()} if self._alignment else {})
 

@@ -75,7 +75,14 @@ class Replica:
         """
         self.x, self.frozen = x, frozen
         statistics = [span for both in running_variances for span in both]
-        self.policy = ExchangePolicy(x.size // BLOCK, config, statistics, has_own_data)
+        self.policy = ExchangePolicy(
+            x.size // BLOCK,
+            config,
+            statistics,
+            has_own_data,
+            exchanged_blocks=frozen.exchanged / BLOCK,
+            is_adam=optimizer.has_second_moments,
+        )
         self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances))
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.

@@ -15,6 +15,7 @@ import numpy as np
 from gossip.errors import SpecError
 from gossip.kernels import table
 from gossip.kernels.lanes import LANES
+from gossip.kernels.norm import KEPT
 from gossip.kernels.tile import ADD, MASKED, PLAIN, ROWS, VECTORS, ZEROS
 from gossip.kernels.winograd import scratch_numbers
 from gossip.models.layers import Layer, size
@@ -131,7 +132,7 @@ def _place_prepared(rows: np.ndarray, steps: Sequence[Operation]) -> int:
             m, taps, weights = int(row["winograd"]), step.layer.kernel, step.layer.weights
             end += weights + (2 * (m + taps - 1) ** 2 * (weights // taps**2) if m else 0)
         elif step.layer.kind == "batchnorm":
-            end += 5 * step.layer.output[2]
+            end += KEPT * step.layer.output[2]
     return end
 
 

@@ -80,6 +80,20 @@ class Normalising(Protocol):
 
 
 @runtime_checkable
+class Renormalising(Protocol):
+    """A model whose batch normalisations can train with their running statistics."""
+
+    def loss_and_grad_renormalised(
+        self,
+        x: NDArray[np.float32],
+        images: NDArray[np.uint8],
+        labels: NDArray[np.uint16],
+        gradient: NDArray[np.float32],
+    ) -> float:
+        """As `FlatModel.loss_and_grad`, with batch renormalisation."""
+
+
+@runtime_checkable
 class Deep(Protocol):
     """A model that may have hidden layers."""
 

@@ -88,6 +88,16 @@ class Model:
             raise InvariantError(f"a batch of {len(images)} for a model built for {self.batch}")
         return self._loss_and_grad(x, gradient, self._samples(images, labels))
 
+    def loss_and_grad_renormalised(
+        self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray
+    ) -> float:
+        """`loss_and_grad` with batch renormalisation in the place of batch normalisation: kernels/norm.py."""
+        self._table["renormalises"] = 1
+        try:
+            return self.loss_and_grad(x, images, labels, gradient)
+        finally:
+            self._table["renormalises"] = 0
+
     def _loss_and_grad(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples) -> float:
         threads = self._threads_for(len(samples.picked))
         if threads > 1:

@@ -15,6 +15,7 @@ from typing import Any
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
+from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
@@ -367,10 +368,15 @@ class Node:
             return []
         if is_last:
             slots = min(OPEN_MAX, self.life.settling.exchanges)
-            return self.exchanges.begin(peer, 1.0, 0.0, now, slots=slots, bits=self.settings.last_bits)
+            return self.exchanges.begin(peer, 1.0, 0.0, now, slots=slots, bits=self._last_bits())
         pace, pacing = self.pacing.decision, self.pacing
         with_momentum = pace.with_momentum and self._has_like_optimizer(peer)
         return self.exchanges.begin(peer, pacing.share_with(peer), pacing.every_s, now, with_momentum, pace.slots)
+
+    def _last_bits(self) -> int:
+        """Per parameter in the final averaging. Non-IID data leave wide ranges, so a small model gets more."""
+        is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
+        return FINE_BITS if self.life.done.is_non_iid and is_small else self.settings.last_bits
 
     def _has_like_optimizer(self, peer: bytes) -> bool:
         """Does `peer` average the same of its optimizer as we do? Where members have their own, its status says so."""

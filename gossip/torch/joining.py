@@ -40,6 +40,7 @@ def join(
     loss: Callable[[], Any] | None = None,
     fresh: bool = False,
     scaling: str = "none",
+    renormalise: bool = True,
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -53,6 +54,9 @@ def join(
 
     scaling: with "members" the optimizer's learning rate is that of one member alone, and each step multiplies it by
     `swarm.rate_scale`. It holds for the whole swarm: a joiner takes the swarm's.
+
+    renormalise: once the members' data prove to be non-IID, BatchNorm layers train with the swarm's running statistics,
+    until the `with` block ends.
 
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
@@ -71,10 +75,10 @@ def join(
     own = unwrapped(model)
 
     def member(counts_steps: bool = True) -> Swarm:
-        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps, scaling)
+        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps, scaling, renormalise)
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
-        ranks: Any = Ranks(model.process_group, own, optimizer, lambda: member(counts_steps=False))
+        ranks: Any = Ranks(model.process_group, own, optimizer, lambda: member(counts_steps=False), renormalise)
         return ranks
     return member()
 

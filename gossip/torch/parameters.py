@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import nn
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 
 from gossip.errors import SpecError
 from gossip.loop.external_trainer import UserModel
@@ -55,7 +55,14 @@ def user_model(model: nn.Module, optimizer: Optimizer, loss: Callable[[], float]
         momentum_coefficient=coefficient,
         second_moments=_second_moments(optimizer, list(trained.values())),
         loss=None if loss is None else _evaluated(model, loss),
+        shortens_steps=_is_in_proportion(optimizer, trained.values()),
     )
+
+
+def _is_in_proportion(optimizer: Optimizer, trained: Iterable[nn.Parameter]) -> bool:
+    """Whether all that is trained makes steps in proportion to this optimizer's learning rates."""
+    stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
+    return type(optimizer) in (SGD, Adam, AdamW, RMSprop) and stepped == {id(each) for each in trained}
 
 
 def _finder(

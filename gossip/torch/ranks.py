@@ -21,9 +21,10 @@ from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.parameters import user_model
+from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.scaled_rate import ScaledRate
-from gossip.torch.swarm import Swarm, after_steps, that_steps
+from gossip.torch.swarm import Swarm, after_steps, rate_factor, that_steps
 
 SHARE_OF_TIME = 0.02  # that the ranks may spend on sharing numbers
 PAUSE_S = 5.0  # between two words to waiting ranks while the run is paused: they would take silence for a crash
@@ -44,12 +45,16 @@ class _Told:
     members: tuple[bytes, ...] = ()
     scales_rate: bool = False
     rate_scale: float = 1.0
+    step_share: float = 1.0
+    is_non_iid: bool = False
 
 
 class Ranks:
     """What `join` returns on each rank; the same attributes and methods as Swarm."""
 
-    def __init__(self, group: Any, model: nn.Module, optimizer: Optimizer, join: Callable[[], Swarm]) -> None:
+    def __init__(
+        self, group: Any, model: nn.Module, optimizer: Optimizer, join: Callable[[], Swarm], renormalise: bool = True
+    ) -> None:
         """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
         self.model, self.optimizer = model, optimizer
         self._group = group
@@ -65,7 +70,9 @@ class Ranks:
             except GossipError as error:
                 failure = str(error)
         self._share(failure)
-        self._scaled = ScaledRate(that_steps(optimizer), lambda: self.rate_scale) if self.scales_rate else None
+        is_scaled = self.scales_rate or found.shortens_steps
+        self._scaled = ScaledRate(that_steps(optimizer), lambda: rate_factor(self)) if is_scaled else None
+        self._renormalisation, self._renormalises = Renormalisation(model, announces=self.is_first), renormalise
         self._hook = after_steps(optimizer, self.step)
 
     @property
@@ -98,6 +105,14 @@ class Ranks:
         return self._told.rate_scale
 
     @property
+    def step_share(self) -> float:
+        return self._told.step_share
+
+    @property
+    def is_non_iid(self) -> bool:
+        return self._told.is_non_iid
+
+    @property
     def is_over(self) -> bool:
         return self._told.is_over
 
@@ -108,6 +123,7 @@ class Ranks:
             self._member.count()
         if self._steps >= self._told.steps and not self._told.is_over:
             self._share()
+            self._renormalisation.switch(self._renormalises and self.is_non_iid)
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         if self._member is not None:
@@ -140,6 +156,7 @@ class Ranks:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hook.remove()
+        self._renormalisation.switch(False)
         if self._scaled is not None:
             self._scaled.remove()
         failure = ""
@@ -197,6 +214,8 @@ class Ranks:
             members=member.keys,
             scales_rate=member.scales_rate,
             rate_scale=member.rate_scale,
+            step_share=member.step_share,
+            is_non_iid=member.is_non_iid,
         )
 
     def _next(self, sharing_s: float) -> int:

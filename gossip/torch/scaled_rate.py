@@ -41,7 +41,8 @@ class ScaledRate:
 
     def _scale(self) -> None:
         self._restore()  # where the last step has raised, or a subclass's step calls that of its base
-        factor = self._factor()
+        if (factor := self._factor()) == 1.0:
+            return
         for group in self._optimizer.param_groups:
             rate = group["lr"]
             self._own.append((group, rate.clone() if isinstance(rate, torch.Tensor) else rate))

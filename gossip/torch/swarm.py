@@ -16,6 +16,7 @@ from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.parameters import user_model
+from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.scaled_rate import ScaledRate, require_rates
 
@@ -36,6 +37,11 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Any:
     return that_steps(optimizer).register_step_post_hook(hook)
 
 
+def rate_factor(swarm: Any) -> float:
+    """What the learning rate of the next step is multiplied by. swarm: a Swarm, or Ranks."""
+    return float((swarm.rate_scale if swarm.scales_rate else 1.0) * swarm.step_share)
+
+
 class Swarm(LoopMember):
     """A PyTorch model among its peers. Each step of its optimizer counts by itself.
 
@@ -52,8 +58,9 @@ class Swarm(LoopMember):
         loss: Callable[[], Any] | None,
         counts_steps: bool = True,
         scaling: str = "none",
+        renormalise: bool = True,
     ) -> None:
-        """counts_steps: False where the caller counts the steps, and scales their learning rate."""
+        """counts_steps: False where the caller counts the steps, scales their learning rate, and renormalises."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
         stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
@@ -75,9 +82,15 @@ class Swarm(LoopMember):
             except SpecError:
                 self._node.stop("it could not join")
                 raise
-            self._scaled = ScaledRate(that_steps(optimizer), lambda: self.rate_scale) if counts_steps else None
+        if counts_steps and (self.scales_rate or own.shortens_steps):
+            self._scaled = ScaledRate(that_steps(optimizer), lambda: rate_factor(self))
+        self._renormalisation, self._renormalises = Renormalisation(model), renormalise
         _joined.add(model)
         self._hook = after_steps(optimizer, self.step) if counts_steps else None
+
+    def step(self) -> None:
+        super().step()
+        self._renormalisation.switch(self._renormalises and self.is_non_iid)
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, for a DataLoader."""
@@ -90,6 +103,7 @@ class Swarm(LoopMember):
             self._hook.remove()
         if self._scaled is not None:
             self._scaled.remove()
+        self._renormalisation.switch(False)
         _joined.discard(self.model)
         super().__exit__(kind, error, trace)
         if self.left_as is not None:

@@ -114,4 +114,5 @@ def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: floa
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     heterogeneity = trainer.are_data_alike, trainer.replica.mixer.policy.seems_non_iid
-    return ev.StepsDone(*done, step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance, *heterogeneity)
+    measured = step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance
+    return ev.StepsDone(*done, *measured, *heterogeneity, is_non_iid=trainer.replica.policy.is_non_iid)

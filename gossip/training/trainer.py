@@ -34,6 +34,7 @@ from gossip.models.interface import (
     Evaluation,
     FlatModel,
     Layered,
+    Renormalising,
     hidden_weights_of,
     knows_start,
     segments_of,
@@ -103,6 +104,8 @@ class Trainer:
             config=policy,
         )
         self.policy = self.replica.policy
+        self._spare = np.zeros(0, np.float32)  # as long as x, once drift is corrected
+        self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation)
         self.steps = 0
@@ -181,6 +184,7 @@ class Trainer:
 
     def pause(self) -> ev.StepsDone:
         """Returns the last report: steps are made by `advance` only."""
+        self.policy.on_pause()
         return self.report(*self._times.take())
 
     def wake(self) -> None:
@@ -220,9 +224,9 @@ class Trainer:
         """
         self._find_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
-        loss = self.model.loss_and_grad(self.x, images, labels, self.gradient)
+        loss = self._loss_and_grad(images, labels)
         if self.policy.trust.on_own_loss(loss, self.x, self.replica.mixer.ref):
-            loss = self.model.loss_and_grad(self.x, images, labels, self.gradient)
+            loss = self._loss_and_grad(images, labels)
         self.health.on_loss(self.steps, loss)
         if math.isfinite(loss):
             rate = self._learning_rate()
@@ -230,7 +234,7 @@ class Trainer:
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
             if self.rate_scale > 1.0:  # averaging removes noise, but does not help against a steep loss
                 self.optimizer.damp(self.gradient, loss, rate, 1 / self.rate_scale)
-            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
+            self._update(rate)
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
                 self.health.on_dead(self.model.dead_shares())
@@ -239,12 +243,32 @@ class Trainer:
         self._log.on_step(loss, self.batch)
         self.steps += 1
         self.samples += self.batch
-        if self.policy.config.drift.enabled:
-            self.policy.on_steps(self.steps)
-            with self.replica.frozen.held(self.x):
-                self.policy.correct(self.x, slice(0, self.x.size), self.steps, in_advance=False)
+        self.policy.on_steps(self.steps, labels_differ=not self.are_data_alike)
         self.progress = min(1.0, self.progress + self._progress_per_step)
         return loss
+
+    def _loss_and_grad(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> float:
+        """Of our own batch, with what the policy does about non-IID data."""
+        point, drift = self.x, self.policy.drift
+        if drift is not None:
+            if not self._spare.size:
+                self._spare = np.empty_like(self.x)
+            point = np.subtract(self.x, drift.held, out=self._spare)
+        if self.policy.is_non_iid and self._renormalising is not None:
+            return self._renormalising.loss_and_grad_renormalised(point, images, labels, self.gradient)
+        return self.model.loss_and_grad(point, images, labels, self.gradient)
+
+    def _update(self, rate: float) -> None:
+        """The optimizer's step, of which drift correction holds back a share."""
+        drift, change = self.policy.drift, self._spare
+        if drift is None:
+            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
+            return
+        np.copyto(change, self.x)
+        self.optimizer.step(self.x, self.gradient, rate)  # without exchanges meanwhile: they are no steps of ours
+        np.subtract(self.x, change, out=change)
+        change *= np.float32(self.policy.held_share)
+        drift.hold(change, slice(0, change.size))
 
     def _find_common_gradient(self) -> None:
         """Give the policy a gradient on the common samples, if it wants one."""

@@ -25,6 +25,7 @@ from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import read_saved_member
+from gossip.mixing.config import DriftConfig, PolicyConfig
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.peer_stats import PeerStats
 from gossip.mixing.update import Update
@@ -520,10 +521,54 @@ def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
         step()
     moved = step()
     assert moved > 0
-    assert weights.w[0] - loop.x[0] == pytest.approx(moved, rel=0.1), "the next step's is in the model, and not in x"
+    assert weights.w[0] == loop.x[0]
     loop.on_member_gone()
     step(), step()
     assert [step() for _ in range(3)] == [0, 0, 0]
+
+
+def pulled_loop(weights: Weights, **more: Any) -> ExternalTrainer:
+    """A loop whose updates have shown that data are non-IID."""
+    policy = PolicyConfig(drift=DriftConfig(enabled=True))
+    loop = ExternalTrainer(model(weights, **more), seed=1, policy=policy)
+    loop.is_alone = False
+    blocks = np.arange(loop.x.size // 256, dtype=np.int32)
+    update = Update(b"", blocks, np.ones((blocks.size, 256), np.int8), np.ones(blocks.size, np.float32), 1.0)
+    for _ in range(30):
+        loop.policy.learn(update, np.zeros(blocks.size, np.bool_))
+        loop.count()
+        loop.refresh()
+        loop.advance()
+    return loop
+
+
+@pytest.mark.parametrize(("shortens_steps", "share"), [(True, 0.5), (False, 1.0)])
+def test_peers_see_a_shortened_step_in_full_and_the_model_gets_the_rest(shortens_steps: bool, share: float) -> None:
+    weights = Weights(size=256)
+    loop = pulled_loop(weights, shortens_steps=shortens_steps, running_variances=[(slice(250, 253), slice(253, 256))])
+    assert loop.short_steps.share == share
+    before = weights.w.copy()
+    weights.w += np.float32(share)
+    loop.count(), loop.refresh(), loop.refresh()
+    assert loop.x - before == pytest.approx([1.0] * 250 + [share] * 6), "no learning rate shortens running statistics"
+    assert weights.w - before == pytest.approx(share)
+    loop.is_alone = True
+    loop.count(), loop.refresh(), loop.advance(), loop.refresh()
+    assert loop.short_steps.share == 1.0
+    assert weights.w == pytest.approx(loop.x)
+
+
+@pytest.mark.parametrize(("progress", "last"), [(0.5, 3.0), (0.95, 2.0)])
+def test_a_run_with_non_iid_data_ends_with_the_mean_of_its_last_models(progress: float, last: float) -> None:
+    weights = Weights(size=256)
+    loop = pulled_loop(weights)
+    loop.set_progress(progress, 0.0)
+    for value in (1.0, 2.0, 3.0):
+        weights.w[:] = value
+        loop.count(), loop.refresh()
+    with loop.lock:
+        loop.pause()
+    assert loop.x == pytest.approx(last, abs=1e-5)
 
 
 @pytest.mark.parametrize("copies", [ExternalTrainer._copy_some, ExternalTrainer.refresh])

@@ -1,4 +1,4 @@
-"""Members whose steps lead each to a place of its own: a correction keeps them together, and changes nothing else."""
+"""Drift correction in the built-in trainer: where gradients are computed, and when."""
 
 from __future__ import annotations
 
@@ -6,77 +6,77 @@ import numpy as np
 import pytest
 
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import DriftConfig, HeterogeneityConfig, PolicyConfig, TrustConfig
-from gossip.mixing.drift import DriftCorrection
-from gossip.mixing.mixer import Mixer
-from gossip.mixing.policy import ExchangePolicy
-from gossip.mixing.update import Update
+from gossip.mixing.config import DriftConfig, PolicyConfig, TrustConfig
+from gossip.sim.quadratic import Quadratic, quadratic_data
+from gossip.spec.sections import TrainSpec
+from gossip.training.trainer import Trainer
 
-CONFIG = DriftConfig()
-ALWAYS = HeterogeneityConfig(iid_below=-2.0, non_iid_above=-2.0)
-BLOCKS, MEMBERS = 4, 4
-WHOLE = slice(0, BLOCKS * BLOCK)
+DATA = quadratic_data(2)
 
 
-class Members:
-    """Each descends into a bowl of its own. The best model for all is the mean of their bottoms."""
-
-    def __init__(self, corrects: bool, when: HeterogeneityConfig = ALWAYS) -> None:
-        self.draw = np.random.default_rng(1)
-        self.bottoms = self.draw.normal(5.0, size=(MEMBERS, BLOCKS * BLOCK)).astype(np.float32)
-        self.xs = np.full_like(self.bottoms, 5.0)
-        config = PolicyConfig(drift=DriftConfig(enabled=corrects), trust=TrustConfig(enabled=False), heterogeneity=when)
-        self.mixers = [Mixer(x, policy=ExchangePolicy(BLOCKS, config, (), has_own_data=True)) for x in self.xs]
-
-    def train(self, steps: int, every: int, delay: int = 0) -> float:
-        """Returns how far the members are from the best model. delay: steps that an answer takes."""
-        answers, advances = {}, {}
-        for step in range(1, steps + 1):
-            self.xs += np.float32(0.005) * (self.bottoms - self.xs)
-            for x, mixer in zip(self.xs, self.mixers, strict=True):
-                mixer.policy.on_steps(step - 1)
-                x += advances.pop(mixer, 0.0)
-                if (advance := mixer.policy.correct(x, WHOLE, step)) is not None:
-                    advances[mixer] = advance
-                    x -= advance  # x is what peers see
-            i, j = self.draw.permutation(MEMBERS)[:2]
-            if step % every == 0 and (offer := self.mixers[i].offer(self.xs[i], 1.0, skip_in_flight=True)):
-                answers[step + delay] = i, offer.offered, self.mixers[j].respond(self.xs[j], offer)[0]
-            if step in answers:
-                i, offered, answer = answers.pop(step)
-                self.mixers[i].apply(self.xs[i], offered, answer)
-        return float(np.std(self.xs - self.bottoms.mean(0)))
+def pair(every: int, is_iid: bool = False, **drift: float) -> list[Trainer]:
+    """Two nodes after 96 steps, with an exchange every so many. Each has one class, unless is_iid."""
+    spec = TrainSpec(batch=8, learning_rate=0.01, warmup=0.0, momentum=0.0)
+    policy = PolicyConfig(drift=DriftConfig(**drift), trust=TrustConfig(enabled=False))
+    shards = [np.flatnonzero((DATA.train_labels == label) | is_iid) for label in range(2)]
+    model = Quadratic(4 * BLOCK, 2)
+    nodes = [Trainer(spec, 1, model, DATA, shard, order_seed=n, policy=policy) for n, shard in enumerate(shards)]
+    for step in range(96):
+        if step % every == 0:
+            exchange(*nodes, step)
+        for node in nodes:
+            node.step()
+    return nodes
 
 
-@pytest.mark.parametrize(("every", "delay", "most"), [(4, 0, 0.7), (4, 8, 0.7), (4, 60, 1.0), (100, 0, 1.0)])
-def test_members_stay_nearer_to_the_best_model_also_on_slow_links(every: int, delay: int, most: float) -> None:
-    """What corrects by old news may swing up instead."""
-    assert Members(True).train(2_000, every, delay) < most * Members(False).train(2_000, every, delay)
+def exchange(ours: Trainer, theirs: Trainer, number: int) -> None:
+    answer, _ = theirs.replica.respond(ours.replica.offer(number, 1.0, skip_in_flight=True))
+    ours.replica.apply(number, answer)
 
 
-def test_a_correction_does_not_make_data_look_iid() -> None:
-    """Members would exchange less because it works, and then drop it."""
-    members = Members(True, HeterogeneityConfig())
-    members.train(1_500, every=1)
-    assert all(mixer.policy.seems_non_iid and not mixer.policy.seems_iid for mixer in members.mixers)
+def test_x_makes_the_whole_step_and_the_point_of_the_gradient_half_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, points = pair(every=2)[0], []
+    compute = Quadratic.loss_and_grad
+    monkeypatch.setattr(
+        Quadratic, "loss_and_grad", lambda own, x, *rest: points.append(x.copy()) or compute(own, x, *rest)
+    )
+    before = node.x.copy()
+    node.step()
+    step = node.x - before
+    assert step == pytest.approx(-0.01 * node.gradient, abs=1e-6) and np.abs(step).max() > 1e-4
+    node.step()
+    assert points[1] - points[0] == pytest.approx(step / 2, abs=1e-6)
 
 
-def test_running_statistics_and_failed_blocks_are_left_alone() -> None:
-    """A variance could become negative."""
-    correction, x = DriftCorrection(2, 0, CONFIG, [slice(10, BLOCK)]), np.zeros(2 * BLOCK, np.float32)
-    blocks, failed = np.arange(2, dtype=np.int32), np.array([False, True])
-    correction.add(Update(b"", blocks, np.full((2, BLOCK), -1, np.int8), np.ones(2, np.float32), 1.0), failed)
-    correction.add_to(x, slice(0, x.size), 0)
-    assert not x.any(), "without a step"
-    correction.add_to(x, slice(0, x.size), 5)
-    assert (x[:10] < 0).all() and not x[10:].any()
+def test_an_exchange_releases_half_of_what_is_held() -> None:
+    ours, theirs = pair(every=2)
+    held = ours.policy.drift.held.copy()
+    exchange(ours, theirs, 100)
+    assert held.any() and ours.policy.drift.held == pytest.approx(held / 2)
 
 
-@pytest.mark.parametrize("copied_at", [(1, 2, 3, 40), (2, 4, 5, 30, 40), (39, 40, 40), (40,)])
-def test_every_step_is_corrected_once_however_the_copies_fall(copied_at: tuple[int, ...]) -> None:
-    """An advance is set off against the steps that really follow."""
-    correction, x = DriftCorrection(1, 0, CONFIG), np.zeros(BLOCK, np.float32)
-    update = Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0)
-    correction.add(update, np.zeros(1, np.bool_))
-    advance = [correction.add_to(x, slice(0, BLOCK), steps) for steps in copied_at][-1]
-    assert x - advance == pytest.approx(sum(CONFIG.gain * CONFIG.kept_per_step**step for step in range(40)), rel=1e-4)
+@pytest.mark.parametrize(
+    ("every", "is_iid", "is_on"), [(2, False, True), (6, False, True), (16, False, False), (2, True, False)]
+)
+def test_it_takes_non_iid_data_and_frequent_exchanges(every: int, is_iid: bool, is_on: bool) -> None:
+    node = pair(every, is_iid)[0]
+    assert (node.policy.drift is not None) == is_on
+    assert node.pause().is_non_iid != is_iid
+
+
+def test_it_ends_when_exchanges_do() -> None:
+    node = pair(every=2)[0]
+    for _ in range(100):
+        node.step()
+    assert node.policy.drift is None
+
+
+def test_ranges_shrink_slowly_until_the_last_step() -> None:
+    ours, theirs = pair(every=2)
+    ranges = ours.replica.mixer.ranges
+    ranges[:] = theirs.replica.mixer.ranges[:] = 1.0
+    exchange(ours, theirs, 100)
+    assert ranges == pytest.approx(0.97)
+    ours.pause()
+    exchange(ours, theirs, 101)
+    assert (ranges < 0.9).all()

@@ -10,7 +10,7 @@ import pytest
 
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import BUILT_IN_TRAINER, DriftConfig, OfferConfig, PolicyConfig
+from gossip.mixing.config import BUILT_IN_TRAINER, OfferConfig, PolicyConfig
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.update import Update
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -104,22 +104,6 @@ def test_a_restart_remembers_that_data_are_iid() -> None:
         update = Update(HONEST[0], np.zeros(1, np.int32), levels, np.ones(1, np.float32), 1.0)
         trainer.policy.learn(update, np.zeros(1, np.bool_))
     assert restarted(trainer, is_own=True).policy.seems_iid
-
-
-def distance_between_members(policy: PolicyConfig) -> float:
-    """Of two nodes with a class each, which exchange every 8 steps."""
-    ours, theirs = trainer_of(0, policy), trainer_of(1, policy)
-    for number in range(60):
-        answer, _ = theirs.replica.respond(ours.replica.offer(number, 1.0, skip_in_flight=True))
-        ours.replica.apply(number, answer)
-        for _ in range(8):
-            ours.step(), theirs.step()
-    return float(np.linalg.norm(ours.x - theirs.x))
-
-
-def test_the_built_in_trainer_corrects_drift_if_its_policy_says_so() -> None:
-    corrected = distance_between_members(PolicyConfig(drift=DriftConfig(enabled=True)))
-    assert corrected < 0.7 * distance_between_members(BUILT_IN_TRAINER)
 
 
 @pytest.mark.parametrize(("by_importance", "block"), [(False, 0), (True, 3)])

@@ -19,6 +19,7 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.membership import Membership, is_trained
 
 BODY_BYTES = 890_000  # bytes of parameters in one exchange
+FINE_BITS = 8  # per parameter, where the usual grid would leave models apart
 EXCHANGE_EVERY_S = 0.05  # between two checks whether an exchange should begin
 # Average time between the exchanges that a node begins, in round trips, and its maximum in seconds. An exchange that
 # overlaps with others of its two nodes halves a difference that no longer exists. Spaced like this, eight nodes need

@@ -22,12 +22,10 @@ class PaceConfig:
     # Share of the model in one exchange. Less is mostly headers; more leaves nothing to offer while it is in flight.
     blocks_min: float = 0.05
     blocks_max: float = 0.5
-    # Share of a core for exchanges, begun and answered ones together. A step of the MNIST MLP takes less CPU time than
-    # an exchange, so with non-IID data a node offers half of that model every 80 steps, as rarely as `ratio_max`
-    # allows. With a quarter of a core, four nodes with three digits each end 0.4 point higher, but on two cores they
-    # take 1.5 times as long, and send six times the bytes (analysis/bench/exchange_cost.py prints the share).
+    # Share of a core for exchanges, begun and answered ones together. Higher takes time from steps: one of the MNIST
+    # MLP costs less CPU time than an exchange (analysis/bench/exchange_cost.py prints the share).
     cpu_share: float = 0.05
-    cpu_share_non_iid: float = 0.15  # the same where members bring data of their own, whose models drift apart faster
+    cpu_share_non_iid: float = 0.15  # the same with non-IID data or members' own, where models drift apart faster
     cpu_share_by_bytes: float = 0.2  # the same where bytes set the pace; lower leaves a slow connection partly idle
     # The cost model. Too high values make exchanges rarer than necessary; too low ones exceed the shares above.
     loop_factor: float = 2.0  # CPU time of an exchange over what the workers measure: sockets take as much again
@@ -76,6 +74,9 @@ class DensityConfig:
     # Where updates show that members' own data are non-IID. Eight nodes with Dirichlet(0.3) end 0.7 point higher with
     # 22 % of the model every 2 steps than with 10 %.
     non_iid: float = 3.0
+    # Where data are known to be non-IID, if CPU time, delay and bandwidth allow it: half of the model every 2 steps.
+    # Less leaves members time to drift towards their own classes (analysis/bench/non_iid.py).
+    non_iid_wanted: float = 5.2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,6 +50,10 @@ class Density:
             return config.non_iid
         return config.alarm if self.has_alarm else 1.0
 
+    def wanted(self, done: StepsDone) -> float:
+        """Returns a higher density that pays where it is affordable; 0 for none."""
+        return self._config.non_iid_wanted if done.is_non_iid else 0.0
+
     def _by_loss(self, done: StepsDone) -> float:
         """The density that the noise in gradients asks for; infinite where a guess's loss is unknown."""
         if done.guess_loss <= 0.0:

@@ -33,7 +33,7 @@ class Measurements:
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
     density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are IID (density.py)
-    density_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it (rate_scale.py)
+    density_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it
     cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
@@ -192,7 +192,7 @@ def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None, 
     if pace.every_steps > figures.momentum_steps_max or (pace.by_bytes and figures.momentum_steps_max < ALWAYS):
         return pace
     blocks = pinned if pace.blocks == pinned else pace.blocks / config.momentum_cost
-    if figures.density_wanted >= figures.density:  # the learning rate counts on these blocks
+    if figures.density_wanted >= figures.density:  # the learning rate, or drift correction, counts on these blocks
         blocks = pace.blocks
     return replace(pace, blocks=blocks, with_momentum=True)
 

@@ -304,8 +304,8 @@ class Pacing:
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.has_queued,
             density=self._density.after(done, self._failed_share, self._run_size()),
-            density_wanted=self._density_wanted(),
-            cpu_share=max(self._cpu_share, self._config.cpu_share_non_iid if done.is_pulled else 0),
+            density_wanted=max(self._density_wanted(), self._density.wanted(done)),
+            cpu_share=max(self._cpu_share, self._config.cpu_share_non_iid if done.is_pulled or done.is_non_iid else 0),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
             momentum_steps_max=int(
                 self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)

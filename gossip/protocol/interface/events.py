@@ -79,6 +79,7 @@ class StepsDone:
     is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do on non-IID data
     epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
     guess_loss: float = 0.0  # the loss of a guess by how frequent each class is; 0 where that is not known
+    is_non_iid: bool = False  # labels or updates have shown it; `is_pulled` is true while that is unknown, too
 
 
 @dataclass(frozen=True, slots=True)

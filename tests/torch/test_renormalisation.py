@@ -1,0 +1,96 @@
+"""Batch renormalisation, in PyTorch and in the kernels. Skipped where PyTorch is not installed."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+import gossip.torch as swarms  # noqa: E402
+from gossip.models.layout import named_parameters  # noqa: E402
+from gossip.spec.experiment import from_table  # noqa: E402
+from gossip.torch.renormalisation import Renormalisation  # noqa: E402
+from gossip.training.building import model_of  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+nn = torch.nn
+
+
+@pytest.mark.parametrize("affine", [True, False])
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_training_gives_what_evaluation_would(affine: bool, is_compiled: bool) -> None:
+    torch.manual_seed(1)
+    layer, inputs = nn.BatchNorm2d(3, affine=affine), 1.5 * torch.randn(8, 3, 4, 4) + 2
+    call = torch.compile(layer, backend="aot_eager") if is_compiled else layer
+    assert abs(float(call(inputs).detach().mean())) < 1e-4
+    plain = copy.deepcopy(layer)
+    Renormalisation(layer).switch(True)
+    assert torch.allclose(call(inputs), plain.eval()(inputs), atol=1e-4)
+    plain.train()(inputs)
+    assert all(torch.allclose(each, plain.state_dict()[name]) for name, each in layer.state_dict().items())
+
+
+def test_copies_are_plain_and_it_is_announced_once(capsys: pytest.CaptureFixture[str]) -> None:
+    model = nn.Sequential(nn.BatchNorm1d(2))
+    renormalisation = Renormalisation(model)
+    for is_on in (True, False, True):
+        renormalisation.switch(is_on)
+        assert (type(model[0]) is nn.BatchNorm1d) != is_on
+    assert type(copy.deepcopy(model)[0]) is type(pickle.loads(pickle.dumps(model))[0]) is nn.BatchNorm1d
+    assert capsys.readouterr().err.count("renormalise=False") == 1
+
+
+def test_the_kernels_gradients_are_those_of_pytorch() -> None:
+    layers = ["dense 4", "batchnorm", "relu", "dense classes"]
+    experiment = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}})
+    model, draw = model_of(experiment), np.random.default_rng(1)
+    x = model.init(1)
+    ours = list(named_parameters(x, model.layout).values())
+    for each in (*ours[2:4], *ours[6:]):  # of the normalisation: scales, biases, means and variances
+        each[:] = draw.uniform(0.5, 2.0, 4)
+    images, labels = draw.integers(0, 128, (20, 28, 28, 1), np.uint8), draw.integers(0, 10, 20, np.uint16)
+    gradient = np.zeros_like(x)
+    loss = model.loss_and_grad_renormalised(x, images, labels, gradient)
+    assert loss != pytest.approx(model.loss_and_grad(x, images, labels, np.zeros_like(x)), rel=1e-3)
+    twin = nn.Sequential(nn.Linear(784, 4), nn.BatchNorm1d(4), nn.ReLU(), nn.Linear(4, 10))
+    theirs = [*twin.parameters(), twin[1].running_mean, twin[1].running_var]
+    for each, values in zip(theirs, ours, strict=True):
+        each.data.copy_(torch.tensor(values).view_as(each))
+    Renormalisation(twin).switch(True)
+    inputs = torch.tensor(images.reshape(20, -1) * model._scale + model._shift)
+    expected = nn.functional.cross_entropy(twin(inputs), torch.tensor(labels.astype(np.int64)))
+    expected.backward()
+    assert loss == pytest.approx(expected.item(), rel=1e-4)
+    for each, found in zip(theirs, named_parameters(gradient, model.layout).values(), strict=True):
+        if each.grad is not None:
+            assert found.ravel() == pytest.approx(each.grad.numpy().ravel(), abs=1e-4)
+
+
+def test_members_with_non_iid_data_switch_it_on_until_they_leave(tmp_path: Path) -> None:
+    torch.manual_seed(1)
+    models = [nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2)) for _ in range(2)]
+
+    def member(number: int, ticket: str = "", **more: object):
+        optimizer = torch.optim.AdamW(models[number].parameters(), lr=1e-4)
+        folder = tmp_path / f"{number}"
+        return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
+
+    with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
+        inputs, deadline = torch.randn(32, 8), time.monotonic() + 60.0
+        while type(models[0][1]) is nn.BatchNorm1d or not second.is_non_iid:
+            assert time.monotonic() < deadline
+            for label, swarm in enumerate((first, second)):
+                nn.functional.cross_entropy(swarm.model(inputs), (inputs[:, 0] > 0).long() ^ label).backward()
+                swarm.optimizer.step()
+                swarm.optimizer.zero_grad()
+            time.sleep(0.005)
+        second.optimizer.step()
+        assert type(models[1][1]) is nn.BatchNorm1d
+        assert first.optimizer.param_groups[0]["lr"] == 1e-4
+    assert type(models[0][1]) is nn.BatchNorm1d
