@@ -1,0 +1,82 @@
+"""The built-in trainer for non_iid.py: SGD with momentum, in the simulator, on `lan` with steps of 20 ms."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from unittest import mock
+
+import numpy as np
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, Row, Shard, Vector, dataset_of, shards_of
+from numpy.typing import NDArray
+
+import gossip
+from gossip.models.interface import segments_of
+from gossip.spec.experiment import Experiment, from_table
+from gossip.training.building import model_of
+from gossip.training.optimizer import Optimizer
+from gossip.training.trainer import learning_rate_at
+
+RATE, STEP_S = 0.02, 0.02
+
+
+def experiment_of(row: Row, batch: int = BATCH) -> Experiment:
+    norm = {"batch": ["batchnorm"], "group": [f"groupnorm {GROUPS}"], "none": []}[row.norm]
+    layers = [f"conv {FILTERS[0]} 5x5 same stride 2", *norm, "relu", f"conv {FILTERS[1]} 3x3 same stride 2", *norm]
+    members = SPLITS[row.split]
+    return from_table(
+        {
+            "name": "non-iid",
+            "seed": row.seed,
+            "data": {"recipe": row.data, "shards": members},
+            "model": {"layers": [*layers, "relu", f"dense {HIDDEN}", "relu", "dense classes"]},
+            "train": {"samples": row.steps * members * BATCH, "batch": batch, "learning_rate": RATE},
+        }
+    )
+
+
+class Learner:
+    """As non_iid_tasks.py describes it."""
+
+    def __init__(self, row: Row, number: int, shard: Shard, batch: int = BATCH) -> None:
+        experiment = experiment_of(row, batch)
+        self._row, self._shard, self._batch, self._warmup = row, shard, batch, experiment.train.warmup
+        self._data, self._model = dataset_of(row.data), model_of(experiment)
+        self._x = self._model.init(row.seed)
+        self._gradient = np.zeros_like(self._x)
+        self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size)
+        self._draw = np.random.default_rng([row.seed, number])
+
+    def step(self) -> float:
+        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        self._model.loss_and_grad(self._x, data.train_images[chosen], data.train_labels[chosen], self._gradient)
+        rate = learning_rate_at(self._optimizer.updates / self._row.steps, RATE, self._warmup)
+        self._optimizer.step(self._x, self._gradient, rate)
+        return rate
+
+    def read(self) -> Vector:
+        return self._x
+
+    def write(self, x: Vector) -> None:
+        self._x[:] = x
+
+    def learnt(self) -> NDArray[np.bool_]:
+        slots = self._model.layout.values()
+        return np.concatenate([np.full(slot.end - slot.start, not slot.is_statistic) for slot in slots])
+
+    def accuracy(self) -> float:
+        return self._model.evaluate(self._x, self._data.test_images, self._data.test_labels).accuracy
+
+
+def swarm(row: Row) -> tuple[float, float]:
+    """The mean accuracy of the nodes' final models, and the bytes that a node has sent."""
+    shards = shards_of(row)
+    with (
+        mock.patch.object(Experiment, "indices_of", lambda _, shard, labels: shards[shard]),  # no key names these
+        tempfile.TemporaryDirectory() as folder,
+    ):
+        run = gossip.simulate(
+            experiment_of(row), nodes=len(shards), seed=row.seed, step_s=STEP_S, together=True, folder=folder
+        )
+    nodes = run.result["nodes"]
+    return statistics.fmean(node["accuracy"] for node in nodes), statistics.fmean(node["bytes_sent"] for node in nodes)

@@ -1,0 +1,104 @@
+"""PyTorch for non_iid.py: AdamW at a constant learning rate, with a live process for each member."""
+
+from __future__ import annotations
+
+import multiprocessing
+import statistics
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, Row, Shard, Vector, dataset_of, shards_of
+from numpy.typing import NDArray
+from torch import nn
+
+import gossip.torch
+from gossip.observe import read_events
+
+RATE, PATIENCE_S = 0.001, 1800.0
+
+
+def _inputs(images: NDArray[np.uint8]) -> torch.Tensor:
+    return torch.tensor(images).permute(0, 3, 1, 2).float().div_(64).sub_(2).contiguous()
+
+
+class Learner:
+    """As non_iid_tasks.py describes it."""
+
+    def __init__(self, row: Row, number: int, shard: Shard, batch: int = BATCH) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(row.seed)
+        self._data, self._shard, self._batch = dataset_of(row.data), shard, batch
+        _, height, width, channels = self._data.train_images.shape
+        norm = {"batch": nn.BatchNorm2d, "group": lambda size: nn.GroupNorm(GROUPS, size), "none": nn.Identity}[
+            row.norm
+        ]
+        self.model = nn.Sequential(
+            nn.Conv2d(channels, FILTERS[0], 5, 2, 2), norm(FILTERS[0]), nn.ReLU(),
+            nn.Conv2d(FILTERS[0], FILTERS[1], 3, 2, 1), norm(FILTERS[1]), nn.ReLU(),
+            nn.Flatten(), nn.Linear(FILTERS[1] * height * width // 16, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10),
+        )  # fmt: skip
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=RATE)
+        self._tensors = [*self.model.parameters(), *(each for each in self.model.buffers() if each.is_floating_point())]
+        self._draw = np.random.default_rng([row.seed, number])
+
+    def step(self) -> float:
+        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        self.optimizer.zero_grad()
+        labels = torch.tensor(data.train_labels[chosen].astype(np.int64))
+        nn.functional.cross_entropy(self.model(_inputs(data.train_images[chosen])), labels).backward()
+        self.optimizer.step()
+        return RATE
+
+    def read(self) -> Vector:
+        return torch.cat([each.detach().flatten() for each in self._tensors]).numpy()
+
+    def write(self, x: Vector) -> None:
+        parts = torch.from_numpy(x).split([each.numel() for each in self._tensors])
+        for each, part in zip(self._tensors, parts, strict=True):
+            each.data.copy_(part.view_as(each))
+
+    def learnt(self) -> NDArray[np.bool_]:
+        return np.concatenate([np.full(each.numel(), each.requires_grad) for each in self._tensors])
+
+    def accuracy(self) -> float:
+        self.model.eval()
+        with torch.no_grad():
+            said = [self.model(_inputs(part)).argmax(1) for part in np.array_split(self._data.test_images, 40)]
+        return float(np.mean(torch.cat(said).numpy() == self._data.test_labels))
+
+
+def _member(row: Row, number: int, shared: Any, folder: Path) -> None:
+    """shared: a barrier, and queues for the ticket and the accuracies."""
+    all_are_ready, tickets, accuracies = shared
+    learner, members = Learner(row, number, shards_of(row)[number]), SPLITS[row.split]
+    ticket = tickets.get(timeout=PATIENCE_S) if number else ""
+    with gossip.torch.join(
+        learner.model, learner.optimizer, ticket, steps=row.steps * members, listen="tcp://127.0.0.1:0", folder=folder
+    ) as joined:
+        for _ in range(0 if number else members - 1):
+            tickets.put(joined.ticket)
+        all_are_ready.wait(PATIENCE_S)
+        while not joined.is_over:
+            learner.step()
+    accuracies.put(learner.accuracy())
+
+
+def swarm(row: Row) -> tuple[float, float]:
+    """The mean accuracy of the members' final models, and the bytes that a member has sent."""
+    processes, members = multiprocessing.get_context("forkserver"), SPLITS[row.split]
+    processes.set_forkserver_preload([__name__, "torch._dynamo"])
+    shared = processes.Barrier(members), processes.Queue(), processes.Queue()
+    with tempfile.TemporaryDirectory() as name:
+        folders = [Path(name, f"{number}") for number in range(members)]
+        started = [processes.Process(target=_member, args=(row, n, shared, folders[n])) for n in range(members)]
+        for each in started:
+            each.start()
+        accuracies = [shared[2].get(timeout=PATIENCE_S) for _ in started]
+        for each in started:
+            each.join(PATIENCE_S)
+        logs = [log for folder in folders for log in folder.rglob("events.jsonl")]
+        sent = [max(event.get("bytes_sent", 0) for event in read_events(log)) for log in logs]
+    return statistics.fmean(accuracies), statistics.fmean(sent)
