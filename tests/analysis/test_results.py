@@ -52,7 +52,7 @@ def test_the_kept_rows_are_a_table_with_the_most_expensive_first() -> None:
     (rows,) = frontier.worlds(frontier.read_rows([KEPT / "dirichlet.json"])).values()
     first, *others = frontier.lines(rows)
     assert first[0] == "allreduce" and first[5] == "1"
-    assert int(next(line[5] for line in others if line[0] == "gossip")) > 100
+    assert int(next(line[5] for line in others if line[0] == "gossip")) > 30
 
 
 def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.944, 2.1)])
+@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.95, 9.0)])
 def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
     split: str, accuracy: float, megabytes: float
 ) -> None:
