@@ -24,7 +24,6 @@ from gossip.mixing.config import EXTERNAL_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.mixing.second_moments import SecondMoments
-from gossip.mixing.tail_average import TailAverage
 from gossip.models.interface import Evaluation
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.protocol.interface import events as ev
@@ -101,7 +100,7 @@ class ExternalTrainer:
         )
         self.policy = self.replica.policy  # it has no common samples to try updates on, so it only cuts long ones
         self.short_steps.policy = self.policy
-        self._tail, self._progress = TailAverage(), 0.0
+        self._progress = 0.0, 0.0, steps  # of the run as last told, what it grows by with each step, and our steps then
         self.lock = threading.Lock()  # of x
         self._caught_up = threading.Condition(self.lock)  # see `pause`
         self._is_awaited = self._has_left = self._has_lost_member = False
@@ -117,6 +116,7 @@ class ExternalTrainer:
         self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
         self.steps = steps
         self.fresh_at = steps  # steps when x was last brought up to date
+        self._oldest_at = self._begun_at = steps  # steps when its oldest piece was; when the copy under way began
         self._rounds = 0  # complete copies so far
         self._has_new_squares = False  # in the copy, since the blocks were last weighed by them
         self._unfinished: list[Mirror] = []  # of the copy that is under way
@@ -207,7 +207,7 @@ class ExternalTrainer:
             return
         for mirror in self._mirrors:
             mirror.refresh()
-        self._has_new_squares = True
+        self._has_new_squares, self._begun_at = True, self.steps
         self._is_fresh()
         if self._is_awaited:
             self._end_wait()
@@ -215,7 +215,7 @@ class ExternalTrainer:
     def take_mean(self) -> None:
         """Give the model what x is: the swarm's model, or at the end the members' mean. Call it with the lock held."""
         self.replica.mixer.variances.clip(self.x)
-        self.policy.drift = self.policy.control_variates = None
+        self.policy.end_corrections()
         self.short_steps.on_copied()
         for mirror in self._mirrors:
             if mirror is not self._squares:  # nobody gives them away: they are our own
@@ -259,6 +259,7 @@ class ExternalTrainer:
         began = time.monotonic()
         ends = began + self._credit_s
         if not self._unfinished:
+            self._begun_at = self.steps
             is_squares_turn = self._rounds % SQUARES_EVERY == 0
             self._unfinished = [each for each in self._mirrors if each is not self._squares or is_squares_turn]
         while self._unfinished and self._unfinished[-1].turn(lambda: time.monotonic() < ends):
@@ -279,11 +280,11 @@ class ExternalTrainer:
 
     def _is_fresh(self) -> None:
         self._rounds += 1
-        if self.policy.is_non_iid and not self.is_alone and self._progress >= self.policy.config.drift.tail_from:
-            self._tail.add(self.x)
-        self.short_steps.on_copied()
+        progress, per_step, steps = self._progress
+        can_anneal = self._model.shortens_steps and not self.is_alone
+        self.short_steps.on_copied(progress + per_step * (self.steps - steps) if can_anneal else 0.0)
         self._unfinished = []
-        self.fresh_at, self._fresh_at_s = self.steps, time.monotonic()
+        self.fresh_at, self._oldest_at, self._fresh_at_s = self.steps, self._begun_at, time.monotonic()
         self.news.set()
 
     @contextmanager
@@ -357,14 +358,13 @@ class ExternalTrainer:
         The final averaging begins with x. As an ordinary copy leaves it, some pieces are many steps older than others:
         three members whose exact mean had 84 % accuracy ended at 51 to 64.
         """
-        if self.steps > self.fresh_at and self.may_step.is_set() and not self._has_left:
+        if self.steps > self._oldest_at and self.may_step.is_set() and not self._has_left:
             self._is_awaited = True
             patience_s = min(LAST_COPY_S, REPORT_S + 2 * self.step_s)
             self._caught_up.wait_for(lambda: not self._is_awaited, patience_s)
             self._is_awaited = False
         self.may_step.clear()
         self.policy.on_pause()
-        self._tail.replace(self.x)
         return self._report()
 
     def wake(self) -> None:
@@ -400,7 +400,7 @@ class ExternalTrainer:
 
         The user's schedule asks for the progress itself: `Swarm.progress`.
         """
-        self._progress = progress
+        self._progress = progress, per_step, self._steps_told
         self._tell_at = self._steps_told + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:

@@ -121,8 +121,9 @@ class LoopMember:
 
     @property
     def step_share(self) -> float:
-        """The factor on the next step's learning rate: below 1 while drift is corrected (short_steps.py)."""
-        return self._loop.short_steps.share
+        """The factor on the next step's learning rate: other than 1 while drift is corrected (short_steps.py)."""
+        steps = self._loop.short_steps
+        return steps.share * steps.annealing * (1.0 if self.scales_rate else steps.rate)
 
     @property
     def is_non_iid(self) -> bool:

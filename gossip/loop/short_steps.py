@@ -1,7 +1,12 @@
 """Drift correction (mixing/drift.py) for a user's loop: its model makes shortened steps, and x makes them in full.
 
-The loop multiplies its learning rate by `share`. Taking part of a step back at the next copy would be too late: a few
-steps are enough for a model to drift.
+The loop multiplies its learning rate by `share`, `rate` and `annealing`. Taking part of a step back at the next copy
+would be too
+late: a few steps are enough for a model to drift.
+
+While the learning rate is high, the members' mean swings between their classes, by ten points of accuracy within a few
+steps, and their models are so far apart that a small error in the final averaging costs several points. A user's rate
+may be constant, so it is lowered towards the end.
 """
 
 from __future__ import annotations
@@ -15,18 +20,26 @@ from gossip.mixing.update import Vector
 
 
 class ShortSteps:
-    """An `Ahead` of mirror.py. share: of its learning rate that the loop uses until the next complete copy."""
+    """An `Ahead` of mirror.py. Its attributes hold until the next complete copy.
+
+    share: of the steps of x that the model makes. rate: the factor on the learning rate of x. annealing:
+    another one, which falls towards the end of the run.
+    """
 
     def __init__(self, statistics: Sequence[slice], steps: Callable[[], int]) -> None:
         """statistics: where x has running statistics, which no learning rate changes. steps: made so far."""
-        self.share = 1.0
+        self.share = self.rate = self.annealing = 1.0
         self.policy: ExchangePolicy | None = None
         self._statistics, self._steps = statistics, steps
 
-    def on_copied(self) -> None:
-        """All steps so far are in x, so the next ones may have another length."""
-        policy = self.policy
-        self.share = 1.0 if policy is None or policy.drift is None else 1.0 - policy.held_share
+    def on_copied(self, progress: float = 0.0) -> None:
+        """All steps so far are in x, so the next ones may have another length. progress: of the run, 0 to 1."""
+        if self.policy is None:
+            return
+        shares, config = self.policy.shares, self.policy.config.drift
+        self.share, self.rate = 1.0 - shares.held, shares.rate
+        left = max(config.annealed_to, (1.0 - progress) / config.annealing_share)
+        self.annealing = min(1.0, left) if self.policy.is_non_iid else 1.0
 
     @property
     def is_extending(self) -> bool:
@@ -37,7 +50,7 @@ class ShortSteps:
             return None
         drift, variates = self.policy.drift, self.policy.control_variates
         if variates is not None:
-            due = variates.due(piece, self._steps())
+            due = variates.due(piece, self._steps()) * np.float32(self.annealing)
             copy += due
             if drift is not None:
                 drift.hold(due * np.float32(1 - self.share), piece)

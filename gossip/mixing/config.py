@@ -146,20 +146,29 @@ class DriftConfig:
     """The correction of drift between exchanges: drift.py."""
 
     enabled: bool = True  # it takes as much memory as the model, and twice that in the built-in trainer
-    # Share of a member's own steps that is held back. Less leaves drift; more makes gradients stale, and momentum
-    # overshoot. Adam's steps are bounded, so it bears more.
+    # The period is the number of steps in which as many blocks are mixed as the model has.
+    # The largest share of a member's own steps that is held back, and the most for that share times the period, which
+    # is about how many steps old gradients are. Less leaves drift; with more, x overshoots. Adam's steps are bounded,
+    # so it bears more.
     held_share: float = 0.5
-    held_share_adam: float = 0.7
-    # The most steps in which as many blocks as the model has must be mixed. Over longer periods members solve their own
-    # tasks even with shorter steps, and x overshoots: SGD then diverges.
+    held_share_adam: float = 0.6
+    lag_steps: float = 1.5
+    lag_steps_adam: float = 3.0
+    # Longer periods get no correction: it would hardly hold back anything.
     period_max: float = 8.0
     period_max_adam: float = 24.0
+    # Adam divides by the size of a member's own gradients, which is far above that of all members' mean gradient, so
+    # the mean model learns too slowly. Below this period its learning rate grows as 1 / sqrt(period), up to a limit,
+    # so that members drift equally far between exchanges. Higher values make x overshoot.
+    faster_below: float = 8.0
+    rate_factor_max: float = 2.0
     # What is left at least of a block's range after an exchange, while non-IID data are mixed that often. Their drift
     # comes in bursts, and a block that cannot be read drifts on just when it matters. Higher quantises more coarsely.
     range_kept: float = 0.97
-    # Progress from which a user's loop averages its model over time (tail_average.py). Earlier includes models that
-    # have learnt less; later covers too few swings.
-    tail_from: float = 0.9
+    # The last share of a run, in which the learning rate of a user's loop falls linearly, and the factor at which it
+    # stops, since the end is only estimated. Longer gives up steps; a tenth leaves the swings no time to settle.
+    annealing_share: float = 0.25
+    annealed_to: float = 0.02
     ends_at: float = 1.5  # times the longest periods; closer to 1 switches back and forth
     memory_periods: float = 4.0  # over which the period is measured; fewer are noisy, and more end the correction late
 

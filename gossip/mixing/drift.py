@@ -1,19 +1,21 @@
 """Keeps a member with non-IID data from drifting towards its own classes between two exchanges.
 
 A few steps are enough for a model to favour the classes of its batches. From then on its gradients say little about
-what tells these classes from the others'. So a member computes gradients at a point that lacks half of those of its own
-steps that the others have not received yet:
+what tells these classes from the others'. So a member computes gradients at a point that lacks a share h of those of
+its own steps that the others have not received yet:
 
-    point = x - held        a step s:  x += s, held += s / 2        an exchange of a block:  its held is halved
+    point = x - held        a step s:  x += s, held += h s          an exchange of a block:  its held is halved
 
 x, which peers see, makes every step in full, so the mean of all models learns as fast as without this. The effect is
 that of a smaller learning rate on clients and a larger one on the server (Karimireddy et al. 2020, arXiv 1910.06378,
-section 3), without a server, and it costs no bytes.
+section 3), without a server, and it costs no bytes. The rarer exchanges are, the smaller h must be: `Shares`.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,14 +44,35 @@ class DriftCorrection:
         self.held.reshape(-1, BLOCK)[blocks] *= np.float32(0.5)
 
 
-class MixingPeriod:
-    """Tells whether the model is mixed often enough for drift correction."""
+class Shares(NamedTuple):
+    """held: of each step, h. rate: the factor on the learning rate of x, at least 1."""
 
-    def __init__(self, n_blocks: float, steps_max: float, config: DriftConfig) -> None:
-        """n_blocks: that are exchanged. steps_max: the longest period, in which as many are mixed, to begin with."""
-        self._n_blocks, self._steps_max, self._config = n_blocks, steps_max, config
+    held: float = 0.0
+    rate: float = 1.0
+
+
+class MixingPeriod:
+    """Measures in how many steps as many blocks are mixed as the model has, and what correction that allows."""
+
+    def __init__(self, n_blocks: float, is_adam: bool, config: DriftConfig) -> None:
+        """n_blocks: that are exchanged."""
+        self._n_blocks, self._is_adam, self._config = n_blocks, is_adam, config
+        self._steps_max = config.period_max_adam if is_adam else config.period_max
         self._steps = self._blocks = 0.0  # both of the last few periods
-        self.is_short = False
+        self.is_short = False  # enough for drift correction
+
+    @property
+    def steps(self) -> float:
+        """The period, at least 1; infinite before the first exchange."""
+        return max(1.0, self._steps * self._n_blocks / self._blocks) if self._blocks > 1e-9 else math.inf
+
+    @property
+    def shares(self) -> Shares:
+        config, period = self._config, self.steps
+        if not self._is_adam:
+            return Shares(min(config.held_share, config.lag_steps / period))
+        rate = min(config.rate_factor_max, max(1.0, math.sqrt(config.faster_below / period)))
+        return Shares(min(config.held_share_adam, config.lag_steps_adam / period), rate)
 
     def on_mixed(self, blocks: int) -> None:
         self._blocks += blocks
@@ -57,5 +80,4 @@ class MixingPeriod:
     def on_steps(self, made: int) -> None:
         kept = (1 - 1 / (self._config.memory_periods * self._steps_max)) ** made
         self._steps, self._blocks = kept * self._steps + made, kept * self._blocks
-        longest = self._steps_max * (self._config.ends_at if self.is_short else 1.0)
-        self.is_short = self._blocks > 0.0 and self._steps * self._n_blocks <= longest * self._blocks
+        self.is_short = self.steps <= self._steps_max * (self._config.ends_at if self.is_short else 1.0)

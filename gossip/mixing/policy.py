@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.control_variates import ControlVariates
-from gossip.mixing.drift import DriftCorrection, MixingPeriod
+from gossip.mixing.drift import DriftCorrection, MixingPeriod, Shares
 from gossip.mixing.heterogeneity import UpdateAlignment
 from gossip.mixing.second_moments import importance
 from gossip.mixing.trust import Trust
@@ -83,13 +83,12 @@ class ExchangePolicy(Policy):
         self.config = config
         self.trust = Trust(config.trust, statistics)
         self.is_non_iid = False  # known to be so, and others are there
-        self.held_share = config.drift.held_share_adam if is_adam else config.drift.held_share
+        self.shares = Shares()  # of the next steps
         self.drift: DriftCorrection | None = None  # the trainer's thread may replace it at any time
         self.control_variates: ControlVariates | None = None  # likewise
         self._n_blocks, self._statistics = n_blocks, statistics
         self._alignment = UpdateAlignment(n_blocks, config.heterogeneity) if has_own_data else None
-        steps_max = config.drift.period_max_adam if is_adam else config.drift.period_max
-        self._period = MixingPeriod(exchanged_blocks or n_blocks, steps_max, config.drift)
+        self._period = MixingPeriod(exchanged_blocks or n_blocks, is_adam, config.drift)
         self._steps: int | None = None
         self._has_mixed = False
         self._importance: Vector | None = None  # float32[blocks], positive
@@ -138,7 +137,12 @@ class ExchangePolicy(Policy):
     def on_new_state(self) -> None:
         """Training begins or goes on, perhaps with another x."""
         self.trust.forget_updates()
+        self.end_corrections()
+
+    def end_corrections(self) -> None:
+        """The model is x, until `on_steps` decides otherwise."""
         self.drift = self.control_variates = None
+        self.shares = Shares()
 
     def on_pause(self) -> None:
         """No steps follow, so ranges may shrink as fast as the models meet."""
@@ -152,7 +156,7 @@ class ExchangePolicy(Policy):
     def on_steps(
         self, steps: int, *, labels_differ: bool = False, can_correct: bool = True, has_lost_peer: bool = False
     ) -> None:
-        """Decide `is_non_iid` and `drift`. steps: that x contains.
+        """Decide `is_non_iid`, `drift` and `shares`. steps: that x contains.
 
         labels_differ: from the others', where those are known. With own data, it goes by updates instead: from when
         they point the same way until they point back and forth. can_correct: the trainer can hold back its steps.
@@ -177,6 +181,7 @@ class ExchangePolicy(Policy):
             self.drift = None
         elif self.drift is None:
             self.drift = DriftCorrection(self._n_blocks, self._statistics)
+        self.shares = Shares() if self.drift is None else self._period.shares
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 

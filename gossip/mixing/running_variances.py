@@ -5,6 +5,9 @@ together is larger than the average of their two: by the square of how far an ex
 all members of variance + mean**2 stays as it was, so that in the end all hold the variance of everybody's samples.)
 Members with different classes would otherwise end with variances many times too small, and with a model that takes
 every sample for one class.
+
+No average is below half of a variance, but rounding can take it there: the grid of a block may be coarser than a small
+variance in it. One such variance ruins the model's answers, so an exchange at most halves each.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ class RunningVariances:
             np.concatenate([np.arange(0), *(np.arange(span.start, span.stop) for span in each)])
             for each in ([means for means, _ in spans], [variances for _, variances in spans])
         )
-        self._before = self._added = np.zeros(0, np.float32)
+        self._before = self._least = self._added = np.zeros(0, np.float32)
 
     def clip(self, x: Vector) -> None:
         """Set variances to 0 that exchanges have rounded to below 0."""
@@ -40,6 +43,7 @@ class RunningVariances:
     @contextlib.contextmanager
     def _widened(self, x: Vector) -> Iterator[None]:
         self._before, self._added = x[self._means], np.zeros(self._means.size, np.float32)
+        self._least = x[self._variances] / 2
         yield
         self.widen(x)
 
@@ -47,6 +51,6 @@ class RunningVariances:
         """The same at once, within the context: as often as x has moved."""
         if not self._means.size:
             return
-        added = np.square(x[self._means] - self._before)
-        x[self._variances] += added - self._added
-        self._added = added
+        moved = x[self._variances] - self._added
+        x[self._variances] = np.maximum(moved + np.square(x[self._means] - self._before), self._least)
+        self._added = x[self._variances] - moved

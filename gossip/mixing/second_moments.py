@@ -1,8 +1,8 @@
 """Adam's second moments, as far as exchanges may average them. The arithmetic is in kernels/second_moments.py.
 
 A peer that reports tiny moments would make our steps as long as it likes. So whoever has the first moments m too keeps
-the second ones above `least`: then no step is longer than the learning rate, as Adam itself has it for steady
-gradients. The trainer does this at once, a user's loop when it takes them over (torch/parameters.py).
+the second ones above `least`: then no step is longer than STEP_MAX learning rates. The trainer does this at once, a
+user's loop when it takes them over (torch/parameters.py).
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from gossip.kernels import second_moments as kernels
 from gossip.kernels.blocks import BLOCK
 
 Vector = NDArray[np.float32]
+# The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
+# mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
+STEP_MAX = 4.0
 SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
 
 
@@ -72,9 +75,9 @@ def importance(squares: Vector, floor: float) -> Vector:
 
 
 def least(betas: tuple[Any, Any], steps: Any) -> Any:
-    """The factor c of v >= c m^2, which is the same as: no step m' / sqrt(v') is longer than the learning rate.
+    """The factor c of v >= c m^2, which is the same as: no step m' / sqrt(v') is above STEP_MAX learning rates.
 
     m' = m / (1 - beta1^steps) and v' = v / (1 - beta2^steps) are Adam's corrected moments. steps: at least 1. All may
     be tensors.
     """
-    return (1 - betas[1] ** steps) / (1 - betas[0] ** steps) ** 2
+    return (1 - betas[1] ** steps) / (STEP_MAX * (1 - betas[0] ** steps)) ** 2

@@ -267,7 +267,7 @@ class Trainer:
         np.copyto(change, self.x)
         self.optimizer.step(self.x, self.gradient, rate)  # without exchanges meanwhile: they are no steps of ours
         np.subtract(self.x, change, out=change)
-        change *= np.float32(self.policy.held_share)
+        change *= np.float32(self.policy.shares.held)
         drift.hold(change, slice(0, change.size))
 
     def _find_common_gradient(self) -> None:
@@ -299,7 +299,7 @@ class Trainer:
     def _learning_rate(self) -> float:
         """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= self.rate_scale * scale_of_batch(self.batch, self._spec.batch_first)
+        rate *= max(self.rate_scale, self.policy.shares.rate) * scale_of_batch(self.batch, self._spec.batch_first)
         done = self.steps - self._ramp_from
         return rate * min(1.0, (done + 1) / self._ramp_steps) if self._ramp_steps else rate
 

@@ -228,6 +228,18 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
     assert made <= weights.w[0] <= made + more
 
 
+def test_a_copy_that_took_several_steps_is_not_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, waits = ExternalTrainer(model(Weights()), seed=1), []
+    loop.begin(0)
+    while not loop._rounds:
+        loop.steps += 1
+        loop._copy_some()  # without credit: one piece
+    monkeypatch.setattr(loop._caught_up, "wait_for", lambda *given: waits.append(given))
+    with loop.lock:
+        loop.pause()
+    assert loop.fresh_at == loop.steps > 1 and waits
+
+
 def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last steps are in the copy, and the averaging begins at once."""
     weights = Weights()
@@ -558,19 +570,6 @@ def test_peers_see_a_shortened_step_in_full_and_the_model_gets_the_rest(shortens
     assert weights.w == pytest.approx(loop.x)
 
 
-@pytest.mark.parametrize(("progress", "last"), [(0.5, 3.0), (0.95, 2.0)])
-def test_a_run_with_non_iid_data_ends_with_the_mean_of_its_last_models(progress: float, last: float) -> None:
-    weights = Weights(size=256)
-    loop = pulled_loop(weights)
-    loop.set_progress(progress, 0.0)
-    for value in (1.0, 2.0, 3.0):
-        weights.w[:] = value
-        loop.count(), loop.refresh()
-    with loop.lock:
-        loop.pause()
-    assert loop.x == pytest.approx(last, abs=1e-5)
-
-
 @pytest.mark.parametrize("copies", [ExternalTrainer._copy_some, ExternalTrainer.refresh])
 def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[ExternalTrainer], None]) -> None:
     """Under Adam all move about equally far. Running statistics have no gradient, and must not starve for that."""
@@ -609,3 +608,14 @@ def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
     loop = ExternalTrainer(model(Weights(start=1.0)), seed=1)
     assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
     assert moved_by(b"bad", 0.2) < 0.03
+
+
+@pytest.mark.parametrize(("progress", "factor"), [(0.5, 1.0), (0.9, 0.4), (1.0, 0.02)])
+def test_with_non_iid_data_the_learning_rate_falls_in_the_last_quarter(progress: float, factor: float) -> None:
+    loop = pulled_loop(Weights(size=256), shortens_steps=True)
+    loop.set_progress(progress - 0.01, 0.01)
+    loop.count(), loop.refresh()
+    assert loop.short_steps.annealing == pytest.approx(factor)
+    loop.is_alone = True
+    loop.count(), loop.refresh()
+    assert loop.short_steps.annealing == 1.0

@@ -7,6 +7,7 @@ import pytest
 
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DriftConfig, PolicyConfig, TrustConfig
+from gossip.mixing.drift import MixingPeriod
 from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
@@ -62,6 +63,21 @@ def test_it_takes_non_iid_data_and_frequent_exchanges(every: int, is_iid: bool, 
     node = pair(every, is_iid)[0]
     assert (node.policy.drift is not None) == is_on
     assert node.pause().is_non_iid != is_iid
+
+
+@pytest.mark.parametrize(
+    ("is_adam", "every", "held", "rate"),
+    [(False, 1, 0.5, 1.0), (False, 6, 0.25, 1.0), (True, 1, 0.6, 2.0), (True, 4, 0.6, 1.41), (True, 20, 0.15, 1.0)],
+)
+def test_the_rarer_exchanges_are_the_less_is_held_and_the_lower_adams_rate(
+    is_adam: bool, every: int, held: float, rate: float
+) -> None:
+    period = MixingPeriod(10 * every, is_adam, DriftConfig())
+    for _ in range(400):
+        period.on_steps(1)
+        period.on_mixed(10)
+    assert period.steps == pytest.approx(every)
+    assert period.shares == pytest.approx((held, rate), abs=0.01)
 
 
 def test_it_ends_when_exchanges_do() -> None:

@@ -50,3 +50,10 @@ def test_a_variance_that_was_rounded_to_below_zero_is_clipped() -> None:
     x = np.array([-1.0, -1.0, -0.01, 2.0, -1.0], np.float32)
     RunningVariances([(slice(0, 2), slice(2, 4))]).clip(x)
     assert x.tolist() == [-1.0, -1.0, 0.0, 2.0, -1.0]
+
+
+def test_an_exchange_at_most_halves_a_variance() -> None:
+    x = np.float32([0.0, 0.0, 0.02, 0.02])
+    with RunningVariances([(slice(0, 2), slice(2, 4))]).widened(x):
+        x[2:] -= np.float32([0.005, 0.03])
+    assert x[2:] == pytest.approx([0.015, 0.01])

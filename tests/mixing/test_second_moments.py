@@ -71,7 +71,7 @@ def test_who_has_no_gradients_learns_of_the_others(scale: float) -> None:
 
 @pytest.mark.parametrize("level", [0, 255])
 @pytest.mark.parametrize("code", [1, 200])
-def test_a_hostile_peer_makes_no_step_longer_than_the_learning_rate(code: int, level: int) -> None:
+def test_a_hostile_peer_makes_no_step_longer_than_four_learning_rates(code: int, level: int) -> None:
     """It may shorten them, but never below those of the largest gradients."""
     victim, liar = Node(1, np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))), Node(2, np.ones(DIM))
     largest = victim.moments.squares.max()
@@ -82,8 +82,18 @@ def test_a_hostile_peer_makes_no_step_longer_than_the_learning_rate(code: int, l
         forged = replace(offer.momentum, codes=np.full(BLOCKS, code, np.uint8), signs=planes, outer=planes)
         victim.mixer.respond(victim.x, replace(offer, momentum=forged), victim.moments)
         liar.mixer.give_up(offer.blocks)
-    assert victim.step_lengths().max() < 1.001
+    assert victim.step_lengths().max() < 4.004
     assert np.isfinite(victim.moments.squares).all() and victim.moments.squares.max() <= 1.001 * largest
+
+
+def test_who_alone_has_a_steady_gradient_makes_longer_steps_than_the_learning_rate() -> None:
+    """Otherwise the mean model would learn this member's classes more slowly the more members there are."""
+    sizes = np.ones(DIM, np.float32)
+    sizes[: DIM // 2] = 1e-4
+    ours, other = Node(1, sizes[::-1].copy()), Node(2, sizes)
+    ours.moments.means[:] = np.sqrt(ours.moments.squares / (1 - BETAS[1] ** STEPS))
+    exchange(ours, other)
+    assert np.median(ours.step_lengths()[: DIM // 2]) == pytest.approx(2.0, rel=0.1)
 
 
 def test_before_the_first_step_there_is_nothing_to_tell() -> None:

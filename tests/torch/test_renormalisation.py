@@ -17,6 +17,7 @@ from gossip.models.layout import named_parameters  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
 from gossip.training.building import model_of  # noqa: E402
+from tests.torch.fork_server import ForkServer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
@@ -94,3 +95,43 @@ def test_members_with_non_iid_data_switch_it_on_until_they_leave(tmp_path: Path)
         assert type(models[1][1]) is nn.BatchNorm1d
         assert first.optimizer.param_groups[0]["lr"] == 1e-4
     assert type(models[0][1]) is nn.BatchNorm1d
+
+
+RANK = """
+import sys, time, torch, gossip.torch as gossip
+from torch import distributed, nn
+distributed.init_process_group("gloo", f"file://{sys.argv[2]}.store", rank=int(sys.argv[3]), world_size=2)
+torch.manual_seed(distributed.get_rank())
+own = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
+model, inputs, renormalised = nn.parallel.DistributedDataParallel(own), torch.randn(32, 8), 0
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+with gossip.join(model, optimizer, sys.argv[1], folder=sys.argv[2], listen="tcp://127.0.0.1:0") as swarm:
+    while renormalised < 30:
+        nn.functional.cross_entropy(model(inputs), (inputs[:, 0] > 0).long()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        renormalised += type(own[1]) is not nn.BatchNorm1d
+        time.sleep(0.005)
+    weights = own[3].weight[0].tolist()
+print([int(type(own[1]) is nn.BatchNorm1d), *weights], flush=True)
+distributed.destroy_process_group()
+"""
+
+
+def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp_path: Path) -> None:
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
+    optimizer, inputs = torch.optim.AdamW(model.parameters(), lr=1e-4), torch.randn(32, 8)
+    with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+        ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
+        deadline, has_met = time.monotonic() + 120.0, False
+        while not has_met or swarm.members > 1:
+            assert time.monotonic() < deadline
+            has_met |= swarm.members > 1
+            nn.functional.cross_entropy(model(inputs), (inputs[:, 0] < 0).long()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            time.sleep(0.005)
+    first, second = (rank.read_json() for rank in ranks)
+    assert first[0] == 1, "the layer is a plain one again"
+    assert first == second

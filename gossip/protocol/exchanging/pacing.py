@@ -133,6 +133,7 @@ class Pacing:
         self._at_once = 0  # exchanges begun since enough steps were done last
         self.is_wanted = False  # enough steps are done for another exchange
         self._reassess_at = -math.inf
+        self._is_non_iid = False  # when the rule was last applied
         self._retry_at = math.inf
 
     @property
@@ -147,8 +148,10 @@ class Pacing:
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
         self._density.on_steps(done)
-        if done.step_s <= 0 or (now < self._reassess_at and not self._is_first_cost_known()):
+        is_news = self._is_first_cost_known() or done.is_non_iid != self._is_non_iid
+        if done.step_s <= 0 or (now < self._reassess_at and not is_news):
             return []
+        self._is_non_iid = done.is_non_iid
         self._reassess_at = now + self._config.reassess_s
         self._measure(done, now)
         return self._reassess(now)
