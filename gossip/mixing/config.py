@@ -132,11 +132,16 @@ class HeterogeneityConfig:
     known_from: int = 20  # until then data count as non-IID: to learn that late costs more than some bytes
     direction_weight: float = 0.2  # of a block's newest update in its mean; lower remembers longer
     cosine_weight: float = 0.02  # of the newest exchange in the cosine; higher reacts sooner, and is noisier
-    # Above this cosine data count as non-IID for so many exchanges, because dense exchanges weaken the very signal.
-    # Not in the first exchanges: whoever began a moment earlier pulls the others steadily, whatever their data.
+    # Above this cosine data count as non-IID for so many exchanges, or so many times as many as there have been,
+    # because dense exchanges and corrections remove the very signal. Longer costs more bytes after a false alarm.
     latch_above: float = 0.07
     latch_for: int = 1_000
+    latch_growth: int = 3
+    # In the first exchanges only clear evidence counts, also for corrections: whoever began a moment earlier pulls the
+    # others steadily. IID members reach 0.13 then, and members with different classes 0.4 or more. Clear evidence is
+    # passed on to all members (protocol/exchanging/non_iid_reports.py).
     latch_from: int = 60
+    clear_above: float = 0.3
     # Steps before anything acts on non-IID data. Running statistics take about as many to forget their initial values.
     acts_from_steps: int = 20
 

@@ -45,6 +45,8 @@ class UpdateAlignment:
         self._sums = np.zeros(3)  # moving averages of mean x update, mean^2 and update^2
         self._seen = 0  # updates to blocks that had been updated before
         self._non_iid_until = config.known_from  # by that count
+        self._clear_until = 0  # likewise
+        self.is_reported = False  # another member has clear evidence
 
     @property
     def value(self) -> float:
@@ -61,7 +63,19 @@ class UpdateAlignment:
     @property
     def seems_non_iid(self) -> bool:
         """Whether updates keep pointing the same way. True while that is unknown."""
-        return self._seen < self._non_iid_until or self.value > self._config.non_iid_above
+        return self.is_reported or self._seen < self._non_iid_until or self.value > self._config.non_iid_above
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether our own updates have left no doubt that data are non-IID."""
+        return self._seen < self._clear_until
+
+    def calls_for_correction(self, is_corrected: bool) -> bool:
+        """Whether data are non-IID enough to act on. is_corrected: they were so far; then it takes less to go on."""
+        config = self._config
+        if is_corrected or self.is_reported:
+            return self.value > 0.0 or self.seems_non_iid
+        return self.value > (config.clear_above if self._seen < config.latch_from else config.non_iid_above)
 
     def add(self, update: Update, failed: NDArray[np.bool_]) -> None:
         """failed: bool[blocks of the update], true where nothing was mixed."""
@@ -75,8 +89,10 @@ class UpdateAlignment:
         if sums[1] > 0.0:
             self._seen += 1
             self._sums += max(config.cosine_weight, 1 / self._seen) * (np.array(sums) - self._sums)
-            if self._seen >= config.latch_from and self.value > config.latch_above:
-                self._non_iid_until = self._seen + config.latch_for
+            if self.value > (config.latch_above if self._seen >= config.latch_from else config.clear_above):
+                self._non_iid_until = self._seen + max(config.latch_for, config.latch_growth * self._seen)
+            if self.value > config.clear_above:
+                self._clear_until = self._non_iid_until
 
     def state(self) -> dict[str, Any]:
         """The cosine and its latch as plain JSON, without the mean update."""

@@ -125,6 +125,16 @@ class ExchangePolicy(Policy):
         """Whether updates show that the members' data are IID. False while that is unknown."""
         return self._alignment is not None and self._alignment.seems_iid
 
+    @property
+    def is_clearly_non_iid(self) -> bool:
+        """Whether our own updates leave no doubt, so that other members are to be told."""
+        return self._alignment is not None and self._alignment.is_clear
+
+    def on_non_iid_reported(self, is_reported: bool) -> None:
+        """Whether another member has such evidence."""
+        if self._alignment is not None:
+            self._alignment.is_reported = is_reported
+
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
         """The trainer has common samples: see `Trust.judge_by`. Without any, only long updates are cut."""
         self.trust.judge_by(loss, gradient)
@@ -159,15 +169,12 @@ class ExchangePolicy(Policy):
         """Decide `is_non_iid`, `drift` and `shares`. steps: that x contains.
 
         labels_differ: from the others', where those are known. With own data, it goes by updates instead: from when
-        they point the same way until they point back and forth. can_correct: the trainer can hold back its steps.
+        they point the same way until they no longer do. can_correct: the trainer can hold back its steps.
         has_lost_peer: the control variates of the remaining members no longer add up to zero, so each begins anew.
         """
         self._period.on_steps(0 if self._steps is None else max(0, steps - self._steps))
         self._steps, config = steps, self.config.heterogeneity
-        if self._alignment is None:
-            differ = labels_differ
-        else:
-            differ = not self.seems_iid if self.is_non_iid else self._alignment.value > config.non_iid_above
+        differ = labels_differ if self._alignment is None else self._alignment.calls_for_correction(self.is_non_iid)
         self.is_non_iid = differ and self._has_mixed and steps >= config.acts_from_steps
         if has_lost_peer or not (self.is_non_iid and self.config.control_variates.enabled):
             self.control_variates = None

@@ -19,6 +19,7 @@ from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
+from gossip.protocol.exchanging.non_iid_reports import NonIidReports
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACED, Pacing
 from gossip.protocol.exchanging.partners import Partners
@@ -71,6 +72,7 @@ class Node:
         # Only a founder's user has written the experiment, and scaling needs to choose the pace of exchanges.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
+        self._non_iid = NonIidReports(self.membership)
         self.pacing = Pacing(self.exchanges, settings, self._run_size, self.rate_scale)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
@@ -344,6 +346,8 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
+        if self.settings.holds_out_own or self.settings.has_own_optimizer:
+            effects += self._non_iid.on_steps(event, now)
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))

@@ -115,4 +115,7 @@ def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: floa
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     heterogeneity = trainer.are_data_alike, trainer.replica.mixer.policy.seems_non_iid
     measured = step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance
-    return ev.StepsDone(*done, *measured, *heterogeneity, is_non_iid=trainer.replica.policy.is_non_iid)
+    policy = trainer.replica.policy
+    return ev.StepsDone(
+        *done, *measured, *heterogeneity, is_non_iid=policy.is_non_iid, is_clearly_non_iid=policy.is_clearly_non_iid
+    )

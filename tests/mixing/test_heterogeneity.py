@@ -69,8 +69,26 @@ def test_a_head_start_is_not_taken_for_non_iid_data():
         levels = np.rint(noise - 0.5 * before + way * (number < 25)).astype(np.int8)
         alignment.add(Update(b"peer", block, levels[None], by, 1.0), failed)
         before = noise
-        assert number != 24 or alignment.value > 0.07
+        assert number != 24 or alignment.value > 0.13, "the most that live IID members have shown"
     assert alignment.seems_iid
+
+
+def test_clear_evidence_outlasts_the_corrections_that_remove_it():
+    """A member with digits of its own went back to sparse exchanges and plain BatchNorm after a hundred steps."""
+    draw, alignment = np.random.default_rng(1), UpdateAlignment(1, CONFIG)
+    way = draw.normal(size=BLOCK)
+    for number in range(300):
+        levels = np.rint(3 * way * (1 if number < 25 else (-1) ** number)).astype(np.int8)
+        alignment.add(Update(b"", np.zeros(1, np.int32), levels[None], np.ones(1, np.float32), 1.0), np.zeros(1, bool))
+    assert alignment.value < CONFIG.iid_below
+    assert alignment.is_clear and alignment.calls_for_correction(is_corrected=True) and not alignment.seems_iid
+
+
+def test_another_members_report_counts_but_is_not_passed_on():
+    policy = _train_apart(lambda number, draw, size: draw.normal(size=size).astype(np.float32))
+    policy.on_non_iid_reported(True)
+    policy.on_steps(100)
+    assert policy.is_non_iid and not policy.seems_iid and not policy.is_clearly_non_iid
 
 
 def test_a_guess_is_easy_where_one_class_is_nearly_all() -> None:

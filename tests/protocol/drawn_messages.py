@@ -37,6 +37,7 @@ statuses = st.builds(
     ).map(tuple),
     has_last_scores=st.booleans(),
     has_second_moments=st.booleans(),
+    is_clearly_non_iid=st.booleans(),
 )
 updates = st.builds(
     msg.Update,

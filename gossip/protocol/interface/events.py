@@ -80,6 +80,7 @@ class StepsDone:
     epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
     guess_loss: float = 0.0  # the loss of a guess by how frequent each class is; 0 where that is not known
     is_non_iid: bool = False  # labels or updates have shown it; `is_pulled` is true while that is unknown, too
+    is_clearly_non_iid: bool = False  # our own updates leave no doubt
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,6 +291,13 @@ class SetRateScale:
 
 
 @dataclass(frozen=True, slots=True)
+class SetNonIid:
+    """Tell the trainer whether another member reports that data are non-IID."""
+
+    is_reported: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SetPeriod:
     """Send a StepsDone every `every_steps` steps."""
 
@@ -437,7 +445,7 @@ class Finish:
 
 Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
-    | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
+    | SetLearningRate | SetRateScale | SetNonIid | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
     | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect
 )  # fmt: skip

@@ -128,6 +128,7 @@ class Status:
     scores: tuple[Score, ...] = ()  # where members hold out samples of their own (scores.py)
     has_last_scores: bool = False  # of the model after the final averaging
     has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
+    is_clearly_non_iid: bool = False  # by this member's own updates (non_iid_reports.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
