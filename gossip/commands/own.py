@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -37,9 +38,16 @@ def _share(context: click.Context, option: click.Parameter, text: str) -> str:
     return text
 
 
+def _sides(pair: str) -> tuple[str, str]:
+    """Of YOURS=THEIRS. The = of a comparison belongs to its name: <=50K=low."""
+    found = re.fullmatch(r"(.*?[^<>!=])=(.*)", pair, re.DOTALL)
+    own, theirs = found.groups() if found else pair.rpartition("=")[::2]
+    return own.strip(), theirs.strip()
+
+
 def _pairs(context: click.Context, option: click.Parameter, pairs: tuple[str, ...]) -> tuple[str, ...]:
     for pair in pairs:
-        if "=" not in pair or not pair.partition("=")[0].strip():
+        if "=" not in pair or not _sides(pair)[0]:
             raise click.BadParameter(f"{pair!r}: expected YOURS=THEIRS, such as --as kitten=cat")
     return pairs
 
@@ -99,7 +107,7 @@ def bring(data: Path, same_as: Sequence[str], column: str, *, may_ask: bool) -> 
     """Data for a swarm that one joins. may_ask: where a class is not certain, if somebody sits at the terminal."""
     from gossip.spec.members_data import Own
 
-    answers = {own.strip(): theirs.strip() for own, _, theirs in (pair.partition("=") for pair in same_as)}
+    answers = dict(map(_sides, same_as))
     ask = _ask if may_ask and sys.stdin.isatty() else None
     return Own(data=data, label=column, answers=answers, ask=ask, report=_Lines())
 
@@ -138,10 +146,11 @@ def _ask(label: str, near: str, classes: Sequence[str]) -> str:
     shown = ", ".join(map(printable, classes[:20]))
     click.echo(f"the swarm's classes are {shown}{' ...' if len(classes) > 20 else ''}")
     are_codes = label.isdecimal()  # 1 may mean the opposite elsewhere: nobody should just press Enter
+    none = "no class" if "-" in classes else "-"
     while True:
-        question = f"which of them is your {printable(label)}? (- for none)"
-        answer = str(click.prompt(question, default=None if are_codes else printable(near) or "-")).strip()
-        if answer == "-":
+        question = f"which of them is your {printable(label)}? ({none} for none)"
+        answer = str(click.prompt(question, default=None if are_codes else printable(near) or none)).strip()
+        if answer == none:
             return ""
         if found := near if near and answer == printable(near) else same_class(answer, classes):
             return found

@@ -1,6 +1,8 @@
-"""Finds out which of a swarm's classes a person means: Cat, cats and "cat " are one class.
+"""Finds out which of a swarm's classes a person means: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
 
-Members name their folders and labels themselves. What is certain is matched; what is probable has to be asked.
+Members name their folders and labels themselves. Names that differ in case, spaces or accents are matched. Names that
+differ in a sign, a number or a negation are different classes. About other similar names the person is asked, and an
+answer is proposed only for what looks like a typing error: opposites often share most of their letters.
 """
 
 from __future__ import annotations
@@ -10,18 +12,47 @@ import unicodedata
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import SequenceMatcher
+from functools import lru_cache
+from itertools import groupby
 
 from gossip.errors import DataError
+from gossip.util.text import normalised
 
-NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a slip of the pen
-PLURAL_FROM = 2  # letters: a and as are two names
+NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a typing error
+WORD_FROM = 3  # letters, from which on a word has a plural or a typing error: "type A" and "type AS" are two names
 CODES_MOST = 3  # classes that are only numbers; more of them are digits, grades or years, and mean the same everywhere
-ACCENTS = re.compile("[\u0300-\u036f]")  # of Latin, Greek and Cyrillic letters; other scripts' marks are letters
+NAMES_KEPT = 1 << 17  # whose plain form is remembered: twice the most classes of a swarm
+
+# Of Latin, Greek and Cyrillic letters; other scripts' marks are letters, and U+0338 is the stroke of "not equal".
+ACCENTS = re.compile("[\u0300-\u0337\u0339-\u036f]")
+SAME_SIGNS = str.maketrans(
+    dict.fromkeys("\u2010\u2011\u2012\u2013\u2014\u2212", "-")
+    | dict.fromkeys("\u00ad\u200b\u200e\u200f\u2060\ufe0f\ufeff", "")
+    | {"≤": "<=", "≥": ">=", "\u2019": "'", "\u2018": "'", "\u2032": "'", "_": " "}
+)
+PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # which means nothing, except beside numbers
+POWER = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
+INTERVAL = re.compile(r"[][(]\s*[-+]?(\d|inf).*[][)]")  # (0, 10] and [0, 10) are different
+NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
+ROMAN = re.compile(r"[ivx]+[abc]?")
+# Before or after a name, as a word or a part of one, in plain form. Names with a negation that is not listed are asked
+# about, or not similar at all.
+NOT_BEFORE = (
+    "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
+    "without", "kein", "keine", "nicht", "ohne", "des", "pas", "sans", "sin", "nao", "sem", "senza", "on", "niet",
+    "geen", "o", "u", "ikke", "inte", "ei", "epa", "ne", "nie", "bez", "tidak", "не", "без", "α", "μη",
+    "不", "非", "无", "無", "未", "没有", "비", "불", "غير", "לא", "अ",
+)  # fmt: skip
+NOT_AFTER = ("less", "free", "neg", "negative", "los", "frei", "loos", "siz", "suz", "degil", "なし", "ない", "아님")
 
 
 @dataclass(frozen=True, slots=True)
 class Meant:
-    """names: the swarm's class for each label of ours, "" for one that it does not have. unsure: probable answers."""
+    """What is known of our labels.
+
+    names: the swarm's class for each label, "" for one that it does not have. unsure: the labels to ask about, each
+    with the probable answer, or with "" where none may be proposed.
+    """
 
     names: Mapping[str, str]
     unsure: Mapping[str, str]
@@ -31,21 +62,28 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
     """Which of the swarm's classes these labels are. answers: what somebody has said, by label.
 
     Where the classes are 0 and 1, these are codes, which other data may use the other way round: that is never certain.
+    Nor is it certain that two labels are one class, as glass and glasses, unless they differ only in case or spaces.
     Raises DataError where an answer names a label or a class that does not exist.
     """
     given = {_found(label, labels, "your data have"): _class(label, name, classes) for label, name in answers.items()}
     are_codes = len(classes) <= CODES_MOST and all(name.strip().isdecimal() for name in classes)
+    same = {label: same_class(label, classes) for label in labels if label not in given}
+    spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
+    for label, name in same.items():
+        if name:
+            spellings.setdefault(name, set()).add(_spelling(label))
     names, unsure = dict(given), {}
-    for label in labels:
-        if label in given:
-            continue
-        same = same_class(label, classes)
-        if same and not are_codes:
-            names[label] = same
-        elif near := same or _near(label, classes):
-            unsure[label] = near
+    for label, name in same.items():
+        if not name:
+            near = _near(label, classes, taken=spellings)
+        elif len(spellings[name]) > 1 and _spelling(label) != _spelling(name):
+            near = ""
         else:
-            names[label] = ""
+            near = name if are_codes else None
+        if near is None:
+            names[label] = name
+        else:
+            unsure[label] = near
     return Meant(names, unsure)
 
 
@@ -54,11 +92,24 @@ def same_class(label: str, classes: Sequence[str]) -> str:
     if label in classes:
         return label
     own = _plain(label)
-    plain = {name: _plain(name) for name in classes}
-    found = [name for name, other in plain.items() if other == own] or [
-        name for name, other in plain.items() if other in _plurals(own) or own in _plurals(other)
-    ]
+    alike = [name for name in classes if _letters(name) == _letters(label)]
+    if len(alike) > 1:  # x1 and x+1: every mark counts among these, so x-1 is neither
+        found = [name for name in alike if _spelling(name) == _spelling(label)]
+        found = found or [name for name in alike if _plain(name) == own and name.count("-") == label.count("-")]
+    else:
+        found = [name for name in alike if _plain(name) == own] or [
+            name for name in classes if _plain(name) in _plurals(label) or own in _plurals(name)
+        ]
     return found[0] if len(found) == 1 else ""
+
+
+def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
+    """Those of the named classes that are not present. Who names both glass and glasses means two classes."""
+    same = {name: same_class(name, present) for name in named}
+    exact = {found for name, found in same.items() if _spelling(name) == _spelling(found)}
+    return [
+        name for name, found in same.items() if not found or (found in exact and _spelling(name) != _spelling(found))
+    ]
 
 
 def _found(label: str, labels: Collection[str], whose: str) -> str:
@@ -77,36 +128,151 @@ def _listed(names: Collection[str]) -> str:
     return f"{shown} and {len(names) - 10:,} more" if len(names) > 10 else shown
 
 
-def _near(label: str, classes: Sequence[str]) -> str:
-    """The most similar class, if it may well be meant. Names that differ in a number are different."""
-    own = _plain(label)
-    matcher, best, most = SequenceMatcher(b=own, autojunk=False), "", NEAR
+# -- Similar names ---------------------------------------------------------------------------------------------------
+
+
+def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
+    """The class to propose; "" where the label may be one of them, but it is open which; None where it is none.
+
+    taken: the classes that other labels of the same data are.
+    """
+    matcher, similar = SequenceMatcher(b=_letters(label), autojunk=False), []
     for name in classes:
-        other = _plain(name)
-        if own in _negated(name) or other in _negated(label):
-            continue
-        if re.findall(r"\d+", other) != re.findall(r"\d+", own):
-            continue
-        matcher.set_seq1(other)
-        if matcher.real_quick_ratio() >= most and (ratio := matcher.ratio()) >= most:
-            best, most = name, ratio
-    return best
+        if _are_one_number(label, name):
+            similar.append(name)
+        elif _signs(name) == _signs(label) and not _negates(label, name) and not _negates(name, label):
+            matcher.set_seq1(_letters(name))
+            if matcher.real_quick_ratio() >= NEAR and matcher.quick_ratio() >= NEAR and matcher.ratio() >= NEAR:
+                similar += [] if _differ_in_a_code(label, name) else [name]
+    probable = [name for name in similar if _are_one_number(label, name) or _is_mistyped(label, name)]
+    if len(probable) == 1 and probable[0] not in taken:
+        return probable[0]
+    return "" if probable or any(name not in taken for name in similar) else None
 
 
+def _are_one_number(label: str, name: str) -> bool:
+    """1, 01 and 1.0."""
+    return bool(NUMBER.fullmatch(label) and NUMBER.fullmatch(name)) and float(label) == float(name)
+
+
+def _negates(label: str, name: str) -> bool:
+    """Whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
+    own, other = _letters(label), _letters(name)
+    if len(own) <= len(other):
+        return False
+    starts = [len("".join(_words(name)[:count])) for count in range(len(_words(name)) + 1)]
+    added = [
+        (own[start : start + len(own) - len(other)], start)
+        for start in starts
+        if own.startswith(other[:start]) and own.endswith(other[start:])
+    ]
+    return any((word in NOT_BEFORE and at < len(other)) or (word in NOT_AFTER and at > 0) for word, at in added)
+
+
+def _other_word(label: str, name: str) -> tuple[str, str] | None:
+    """The one word of each in which two names differ; None where they differ otherwise."""
+    own, other = _words(label), _words(name)
+    pairs = [(a, b) for a, b in zip(own, other, strict=True) if a != b] if len(own) == len(other) else []
+    return pairs[0] if len(pairs) == 1 else None
+
+
+def _differ_in_a_code(label: str, name: str) -> bool:
+    """Vitamin A and vitamin B, stage II and stage III."""
+    pair = _other_word(label, name)
+    return pair is not None and all(word.isascii() and (len(word) == 1 or ROMAN.fullmatch(word)) for word in pair)
+
+
+def _is_mistyped(label: str, name: str) -> bool:
+    """Whether one letter inside a word is missing, added, wrong, or swapped with the next.
+
+    A last letter may be missing. But other first, second or last letters often make another word: micro and macro.
+    """
+    pair = _other_word(label, name)
+    if pair is None or min(map(len, pair)) < WORD_FROM or not all(word.islower() for word in pair):
+        return False  # in scripts without case, such as Chinese, one character may be a word
+    short, long = sorted(pair, key=len)
+    at = next((place for place, letter in enumerate(short) if letter != long[place]), len(short))
+    if long[:-1] == short:
+        return not long.endswith("nt")  # can and cant
+    if not 0 < at < len(long) - 1:
+        return False
+    if len(short) < len(long):
+        return short[at:] == long[at + 1 :]
+    is_swapped = short[at : at + 2] == long[at : at + 2][::-1] and short[at + 2 :] == long[at + 2 :]
+    return is_swapped or (at > 1 and short[at + 1 :] == long[at + 1 :])
+
+
+# -- Forms of a name, from the most exact to the least ---------------------------------------------------------------
+
+
+def _normal(name: str) -> str:
+    """With one character for each that Unicode has several for."""
+    return normalised("NFKC", POWER.sub("^", name)).translate(SAME_SIGNS).strip()
+
+
+@lru_cache(NAMES_KEPT)
+def _spelling(name: str) -> str:
+    """Without differences of case and spaces. Case counts where there is one letter only: a and A, Aa and AA."""
+    text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normal(name).split())).rstrip(".")
+    return text.casefold() if len({*text.casefold()}) > 1 else text
+
+
+def _without_accents(text: str) -> str:
+    return normalised("NFC", ACCENTS.sub("", normalised("NFKD", text.casefold())))
+
+
+def _is_letter(sign: str) -> bool:
+    """Or a digit."""
+    return unicodedata.category(sign)[0] in "LMN"
+
+
+@lru_cache(NAMES_KEPT)
 def _plain(name: str) -> str:
-    """Small letters and digits, without accents, spaces and punctuation; the name itself where nothing else is left."""
-    text = ACCENTS.sub("", unicodedata.normalize("NFKD", name.casefold()))
-    text = "".join(letter for letter in text if unicodedata.category(letter)[0] in "LMN")
-    return unicodedata.normalize("NFC", text) or name
+    """In small letters, without accents, spaces, and punctuation that means nothing."""
+    text = _without_accents(_normal(name))
+    if not any(map(_is_letter, text)) or INTERVAL.fullmatch(text):
+        return "".join(text.split())
+    text = text[1:-1] if text[0] == text[-1] == "'" else text
+    runs = ["", *("".join(run) for _, run in groupby(text, _is_letter)), ""]
+    return "".join(
+        run if _is_letter(run[0]) else _meaning(before[-1:], run, after[:1])
+        for before, run, after in zip(runs, runs[1:], runs[2:], strict=False)
+    )
 
 
-def _negated(name: str) -> set[str]:
-    """What may mean the opposite: unhealthy, not healthy; inedible."""
-    return {f"{no}{_plain(name)}" for no in ("un", "in", "im", "ir", "non", "no", "not", "dis", "without")}
+def _meaning(before: str, marks: str, after: str) -> str:
+    """What counts of the marks between two letters or digits. before, after: these; "" at a name's ends."""
+    if before.isdecimal() and after.isdecimal():
+        return "".join(marks.split()) or " "
+    if before and after and marks in ("-", " - ", "'"):  # red-panda, COVID-19
+        return ""
+    is_decimal_point = after.isdecimal() and marks.endswith(".") and (not before or len(marks) > 1)
+    return PUNCTUATION.sub("", marks) + "." * is_decimal_point
 
 
-def _plurals(name: str) -> set[str]:
-    """A plain name with itself and with what may be its English plural."""
-    if len(name) < PLURAL_FROM:
-        return {name}
-    return {name, f"{name}s", f"{name}es", *([f"{name[:-1]}ies"] if name.endswith("y") else [])}
+@lru_cache(NAMES_KEPT)
+def _signs(name: str) -> tuple[str, ...]:
+    """A name's numbers and signs, whatever separates two numbers: 18-25 may be 18_25."""
+    text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _plain(name))
+    return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_letter(sign))
+
+
+@lru_cache(NAMES_KEPT)
+def _words(name: str) -> tuple[str, ...]:
+    """The words and numbers in small letters, without accents: type, a, 1 for typeA1."""
+    text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normal(name))
+    return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_letter) if is_word)
+
+
+@lru_cache(NAMES_KEPT)
+def _letters(name: str) -> str:
+    return "".join(_words(name))
+
+
+@lru_cache(NAMES_KEPT)
+def _plurals(name: str) -> tuple[str, ...]:
+    """What may be a name's English plural, in plain form."""
+    plain, last = _plain(name), "".join(_words(name)[-1:])
+    if len(last) < WORD_FROM or not last.isalpha() or not plain.endswith(last):
+        return ()
+    return f"{plain}s", f"{plain}es", *([f"{plain[:-1]}ies"] if plain.endswith("y") else [])

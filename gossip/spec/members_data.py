@@ -20,7 +20,7 @@ from msgspec import UNSET
 from numpy.typing import NDArray
 
 from gossip.data.chunks import LABEL_BYTES, MANIFEST, parse_manifest
-from gossip.data.class_names import meant, same_class
+from gossip.data.class_names import further_classes, meant
 from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
@@ -89,7 +89,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     source, mark = own.open("", classes)
     if source.columns:
         source = _without_rare_words(source)
-    every = in_order({*source.classes, *(name for name in classes if not same_class(name, source.classes))})
+    every = in_order({*source.classes, *further_classes(classes, source.classes)})
     if len(every) < 2:
         raise SpecError(
             f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
@@ -246,7 +246,12 @@ def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
     if not found.unsure:
         return found.names
     (label, near), *_ = found.unsure.items()
-    answers = " ".join(f'--as "{label}={near}"' for label, near in found.unsure.items())
+    if not near:
+        raise DataError(
+            f"{own.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
+            f'--as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
+        )
+    answers = " ".join(f'--as "{label}={near}"' for label, near in found.unsure.items() if near)
     raise DataError(
         f"{own.name}: is your class {label} what this swarm calls {near}? If so, add {answers}; to leave its samples "
         f'out: --as "{label}="'

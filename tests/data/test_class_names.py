@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+from pathlib import Path
 
-from gossip.data.class_names import meant, same_class
+import pytest
+from PIL import Image
+
+from gossip.commands.own import bring
+from gossip.data.class_names import further_classes, meant, same_class
+from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
+from gossip.spec.members_data import Own, begin_with, counted, in_form
 
 SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
 
@@ -58,3 +64,93 @@ def test_an_answer_about_nothing_is_refused(answers: dict[str, str]) -> None:
     """Else a slip in --as would leave pictures out in silence."""
     with pytest.raises(DataError, match="no class 'dog'"):
         meant(["cats"], ["cat", "fox"], answers)
+
+
+DIFFERENT = (
+    "CD4+|CD4-; CD4|CD4-; CD4+ T cells|CD4- T cells; ER+/PR-|ER-/PR+; A|A+; C|C++; C|C#; -1|1; class_-1|class_1; "
+    "1.5|15; .5|5; 1.0|10; 1-10|11-0; 10²|102; <=50K|>50K; <5|≤5; x=0|x≠0; (0, 10]|[0, 10); 5%|5; cat|!cat; +|-; "
+    "A|A'; stage II|stage III; vitamin A|vitamin B; typeA|typeB; typical|atypical; normal|abnormal; legal|illegal; "
+    "cell infected|cell not infected; symptom|symptomless; giftig|ungiftig; essbar|nicht essbar; zdrowy|niezdrowy; "
+    "здоровый|нездоровый; 合格产品|不合格产品; conocido|desconocido; gluten|gluten-free"
+)
+DOUBTFUL = (
+    "hypertension|hypotension; microcytic|macrocytic; abduction|adduction; with face mask|without face mask; "
+    "afferent|efferent; can swim|can't swim; 検査結果陽性|検査結果陰性; "
+    "18-25|18_25; 1.5|1-5; test positive|test negative; "
+    "tehlikeli madde|tehlikesiz madde; male patient|female patient; type A|type AS; seropositive|seronegative"
+)
+SAME = (
+    "CD4-|cd4 \u2212; CD4+|CD4⁺; <=50K|<=50K.; <=50K|≤ 50k; COVID-19|covid19; 18-25|18 \u2013 25; No. 5|no 5; "
+    "cat|'cat'; cat (wild)|Cat_wild; men's|mens; Ａ１|a1; CD4+ cell|cd4+_cells; "
+    "한글|\u1112\u1161\u11ab\u1100\u1173\u11af"
+)
+
+
+def both_ways(pairs: str) -> list[list[str]]:
+    return [pair.split("|")[::step] for pair in pairs.split("; ") for step in (1, -1)]
+
+
+def test_signs_numbers_and_negations_distinguish_classes() -> None:
+    for label, name in both_ways(DIFFERENT):
+        found = meant([label], [name, "other"], {})
+        assert (found.names, found.unsure) == ({label: ""}, {}), (label, name)
+
+
+def test_nothing_is_proposed_for_what_may_be_an_opposite() -> None:
+    """People accept what is proposed, and no list has the opposites of all languages."""
+    for label, name in both_ways(DOUBTFUL):
+        found = meant([label], [name, "other"], {})
+        assert {**found.names, **found.unsure} == {label: ""}, (label, name)
+
+
+def test_other_ways_to_write_a_sign_are_harmless() -> None:
+    for label, name in both_ways(SAME):
+        assert meant([label], [name, "other"], {}).names == {label: name}
+
+
+def test_typing_errors_and_equal_numbers_are_proposed() -> None:
+    for label, name in both_ways("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
+        assert meant([label], [name, "other"], {}).unsure == {label: name}
+
+
+@pytest.mark.parametrize(("name", "other"), [("glass", "glasses"), ("A", "a"), ("ano", "año"), ("x1", "x-1")])
+def test_what_a_member_keeps_apart_is_not_merged(name: str, other: str) -> None:
+    found = meant([name, other], [name, "z"], {})
+    assert (found.names, found.unsure) == ({name: name}, {other: ""})
+    assert further_classes([name, other], [name, "z"]) == [other]
+
+
+def test_folders_that_differ_in_case_are_one_class() -> None:
+    assert meant(["Cat", "cat "], ["cat", "fox"], {}).names == {"Cat": "cat", "cat ": "cat"}
+    assert further_classes(["Cats", "fox"], ["cat"]) == ["fox"]
+
+
+def test_a_hyphen_is_a_sign_where_the_swarm_has_signs() -> None:
+    assert same_class("x-1", ["x1", "x+1"]) == ""
+
+
+@pytest.mark.parametrize("place", ["{0}_{2}.png", "{1}_{0}/{2}.png", "{0}_{1}/{2}.png"])
+def test_signs_in_the_names_of_files_and_parts(tmp_path: Path, place: str) -> None:
+    for name in ("a", "a+", "a-", "b+"):
+        for number in range(4):
+            path = tmp_path / place.format(name, ("train", "test")[number % 2], number)
+            path.parent.mkdir(exist_ok=True)
+            Image.new("L", (4, 4)).save(path)
+    assert open_source(tmp_path).classes == ("a", "a+", "a-", "b+")
+
+
+def test_members_with_signs_in_their_classes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+
+    def table(name: str, *labels: str) -> Path:
+        rows = [f"{number % 7},{number % 5},{label}" for label in labels for number in range(20)]
+        (tmp_path / name).write_text("\n".join(["a,b,label", *rows]))
+        return tmp_path / name
+
+    form = begin_with(Own(data=table("1.csv", "CD4+", "hypotension")), ["CD4+", "CD4-", "<=5"]).recipe
+    assert {*form.classes} == {"CD4+", "CD4-", "hypotension", "<=5"}
+    second = table("2.csv", "CD4-", "hypertension", "<=4")
+    with pytest.raises(DataError, match='add --as "hypertension=THEIRS"; to leave'):
+        in_form(Own(data=second), form)
+    own = bring(second, ["hypertension=", "<=4=<=5"], "", may_ask=False)
+    assert counted(in_form(own, form)) == {"CD4-": 20, "<=5": 20}

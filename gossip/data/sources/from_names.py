@@ -116,5 +116,8 @@ def _before_number(stem: str) -> str:
     has_brackets = bare != stem
     if end == len(bare) or (has_brackets and bare[end - 1 : end] != "("):
         return ""
-    label = bare[: end - has_brackets].rstrip(" ._-")
+    before = bare[: end - has_brackets]
+    label = before.rstrip(" ._-")
+    if before[len(label) :].startswith(("-_", "- ", "--")):  # a sign, and then what separates: CD4-_12
+        label += "-"
     return label if label[:1].isalpha() or label[:1] == "_" else ""

@@ -47,6 +47,11 @@ def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
     if any(said.values()) and not any(rests.values()):  # train, test and images
         return {name: Role(PARTS[found[-1]] if found else None) for name, found in said.items()}
     if all(len(found) == 1 for found in said.values()):
+        signed = {name: _class_in(name) for name in inside}
+        counts = Counter(signed.values())
+        is_finer = len(counts) > len({*rests.values()}) and all(rests.values()) and not any(inside.values())
+        if is_finer and min(counts.values()) > 1:  # train_A+, test_A+, train_A- ...
+            return {name: Role(PARTS[found[0]], signed[name]) for name, found in said.items()}
         if len({*filter(None, rests.values())}) == 1:  # seg_train and seg_test
             return {name: Role(PARTS[found[0]]) for name, found in said.items()}
         if all(rests.values()) and min(Counter(rests.values()).values()) > 1:  # train_cats, test_cats, train_dogs ...
@@ -69,6 +74,12 @@ def are_numbered_parts(names: Collection[str]) -> bool:
 def part_of(name: str) -> bool | None:
     """Whether a file is held out, by the words in its path, the last first; None where it does not say."""
     return next((PARTS[word] for word in reversed(_words(name)) if word in PARTS), None)
+
+
+def _class_in(name: str) -> str:
+    """What is left of a folder's name without the word for its part, with digits and signs: cd4- for train_CD4-."""
+    word = "|".join(sorted(PARTS, key=len, reverse=True))
+    return re.sub(rf"^({word})[ _.-]?|[ _.-]?({word})$|[ _.-]({word})(?=[ _.-])", "", name.casefold(), count=1)
 
 
 def _repeat(inside: Collection[Collection[str]]) -> bool:
