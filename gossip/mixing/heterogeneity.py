@@ -70,12 +70,10 @@ class UpdateAlignment:
         """Whether our own updates have left no doubt that data are non-IID."""
         return self._seen < self._clear_until
 
-    def calls_for_correction(self, is_corrected: bool) -> bool:
-        """Whether data are non-IID enough to act on. is_corrected: they were so far; then it takes less to go on."""
-        config = self._config
-        if is_corrected or self.is_reported:
-            return self.value > 0.0 or self.seems_non_iid
-        return self.value > (config.clear_above if self._seen < config.latch_from else config.non_iid_above)
+    @property
+    def is_established(self) -> bool:
+        """Whether data are known to be non-IID, by our updates or another member's."""
+        return self.is_reported or self._config.known_from <= self._seen < self._non_iid_until
 
     def add(self, update: Update, failed: NDArray[np.bool_]) -> None:
         """failed: bool[blocks of the update], true where nothing was mixed."""

@@ -168,15 +168,20 @@ class ExchangePolicy(Policy):
     ) -> None:
         """Decide `is_non_iid`, `drift` and `shares`. steps: that x contains.
 
-        labels_differ: from the others', where those are known. With own data, it goes by updates instead: from when
-        they point the same way until they no longer do. can_correct: the trainer can hold back its steps.
+        labels_differ: from the others', where those are known. With own data, it goes by updates instead. Control
+        variates cost no bytes, so they begin on weaker evidence. can_correct: the trainer can hold back its steps.
         has_lost_peer: the control variates of the remaining members no longer add up to zero, so each begins anew.
         """
         self._period.on_steps(0 if self._steps is None else max(0, steps - self._steps))
         self._steps, config = steps, self.config.heterogeneity
-        differ = labels_differ if self._alignment is None else self._alignment.calls_for_correction(self.is_non_iid)
-        self.is_non_iid = differ and self._has_mixed and steps >= config.acts_from_steps
-        if has_lost_peer or not (self.is_non_iid and self.config.control_variates.enabled):
+        differ = may_differ = labels_differ
+        if self._alignment is not None:
+            differ = self._alignment.is_established
+            has_begun = self.control_variates is not None
+            may_differ = differ or (not self.seems_iid if has_begun else self._alignment.value > config.non_iid_above)
+        may_act = self._has_mixed and steps >= config.acts_from_steps
+        self.is_non_iid = differ and may_act
+        if has_lost_peer or not (may_differ and may_act and self.config.control_variates.enabled):
             self.control_variates = None
         elif self.control_variates is None:
             self.control_variates = ControlVariates(

@@ -13,7 +13,7 @@ from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.update import Update
 
 CONFIG = ControlVariatesConfig()
-ALWAYS = HeterogeneityConfig(iid_below=-2.0, non_iid_above=-2.0, clear_above=-2.0)
+ALWAYS = HeterogeneityConfig(iid_below=-2.0, non_iid_above=-2.0)
 BLOCKS, MEMBERS = 4, 4
 WHOLE = slice(0, BLOCKS * BLOCK)
 

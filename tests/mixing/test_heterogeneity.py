@@ -81,7 +81,7 @@ def test_clear_evidence_outlasts_the_corrections_that_remove_it():
         levels = np.rint(3 * way * (1 if number < 25 else (-1) ** number)).astype(np.int8)
         alignment.add(Update(b"", np.zeros(1, np.int32), levels[None], np.ones(1, np.float32), 1.0), np.zeros(1, bool))
     assert alignment.value < CONFIG.iid_below
-    assert alignment.is_clear and alignment.calls_for_correction(is_corrected=True) and not alignment.seems_iid
+    assert alignment.is_clear and alignment.is_established and not alignment.seems_iid
 
 
 def test_another_members_report_counts_but_is_not_passed_on():
