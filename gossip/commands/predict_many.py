@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from gossip.data.sources.numerals import is_number
-from gossip.data.sources.text_table import SUFFIXES
+from gossip.data.sources.recognising import is_table
 from gossip.data.sources.trees import FolderTree, is_picture
 from gossip.errors import DataError, SpecError, cause
 from gossip.runs.trained_model import TrainedModel, open_model
@@ -24,7 +24,7 @@ AT_ONCE = 256  # pictures in memory
 
 def are_many(path: Path) -> bool:
     """Whether a path is a folder of pictures or a table."""
-    return path.is_dir() or (path.is_file() and path.suffix.lower() in SUFFIXES)
+    return path.is_dir() or is_table(path)
 
 
 def predict_many(name: str, path: Path, out: Path | None = None, invert: bool | None = None) -> dict[str, Any]:
@@ -59,7 +59,7 @@ def predict_many(name: str, path: Path, out: Path | None = None, invert: bool | 
 
 
 def _rows(trained: TrainedModel, path: Path) -> tuple[list[str], np.ndarray]:
-    if path.suffix.lower() not in SUFFIXES:
+    if path.exists() and not are_many(path):
         raise DataError(f"{path}: the model of {trained.path} was trained on a table; expected one, such as new.csv")
     _, probabilities = trained.predict(path)
     return [f"row {number + 1}" for number in range(len(probabilities))], probabilities

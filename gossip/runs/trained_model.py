@@ -18,7 +18,8 @@ from gossip.data.sources.from_frame import is_frame, rows_of
 from gossip.data.sources.numbers import new_rows
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Oddities
-from gossip.data.sources.text_table import SUFFIXES, Rows, read_rows
+from gossip.data.sources.table_files import rows_in
+from gossip.data.sources.trees import is_picture
 from gossip.errors import DataError, SpecError
 from gossip.models.interface import Evaluation
 from gossip.models.layout import layout_of
@@ -129,12 +130,9 @@ class TrainedModel:
     def _as_rows(self, given: Any) -> NDArray[np.uint8]:
         """Rows of a table as the images that the model was trained on. Raises DataError."""
         if isinstance(given, str | Path):
-            if not str(given).lower().endswith(SUFFIXES):
+            if is_picture(str(given)):
                 self.read(given)  # raises
-            try:
-                return new_rows(_rows_in(Path(given)), self.columns, str(given))
-            except OSError as error:
-                raise DataError(f"{given}: cannot be read ({error.strerror})") from error
+            return new_rows(rows_in(Path(given), Oddities()), self.columns, str(given))
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
         if is_frame(given):  # it may have other columns, too, in any order
@@ -170,10 +168,6 @@ class TrainedModel:
                 "from 0 to 255, as they come; the model normalises them itself"
             )
         return np.ascontiguousarray(batch).reshape(-1, *self.shape)
-
-
-def _rows_in(table: Path) -> Rows:
-    return read_rows(table.read_bytes(), table.name, Oddities())
 
 
 def open_model(name: str | Path) -> TrainedModel:

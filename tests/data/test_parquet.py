@@ -16,6 +16,8 @@ from PIL import Image
 from pyarrow import parquet
 
 from gossip.data.sources.opening import open_source
+from gossip.data.sources.source import Oddities
+from gossip.data.sources.table_files import rows_in
 from gossip.errors import DataError
 
 IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])
@@ -127,3 +129,49 @@ def test_files_that_train_nothing(tmp_path: Path) -> None:
         open_source(write(tmp_path / "a.parquet", image=STRUCTS, label=["cat"] * ROWS))
     with pytest.raises(DataError, match="without a column of labels"):
         open_source(write(tmp_path / "a.parquet", image=STRUCTS, number=LABELS))
+
+
+def features(path: Path, label: str = "") -> list[str]:
+    return [column[0] for column in open_source(path, label).columns]
+
+
+@pytest.mark.parametrize("index", [["__index_level_0__"], ["taken"], ["taken", "label"]])
+def test_the_index_of_pandas_is_no_feature(tmp_path: Path, index: list[str]) -> None:
+    """In a table that was sorted by class and then shuffled, it gives the label away."""
+    table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": WORDS, index[0]: [0, 50, 1, 51, 2, 52]})
+    parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
+    assert features(tmp_path / "t") == ["a"] and open_source(tmp_path / "t").classes == ("cat", "dog")
+    assert f"1 ({index[0]})" in open_source(tmp_path / "t").odd.lines()[0]
+
+
+@pytest.mark.parametrize("file", ["part-0.parquet", "000000_0"])
+def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
+    """They are only in the names of folders."""
+    for label in ("CD4%2B", "CD4-", "__HIVE_DEFAULT_PARTITION__"):
+        for year in (2020, 2024):
+            write(tmp_path / f"cell={label}" / f"year={year}" / file, a=[0.5, 3, 1, 2, 9, 4])
+    (tmp_path / "_SUCCESS").touch()
+    source = open_source(tmp_path, "cell")
+    assert (source.classes, len(source.items), features(tmp_path, "cell")) == (("CD4+", "CD4-"), 24, ["a", "year"])
+    assert rows_in(tmp_path, Oddities())[:2] == [["a", "cell", "year"], ["0.5", "CD4+", "2020"]]
+
+
+def test_pictures_partitioned_by_their_label(tmp_path: Path) -> None:
+    """A class that is called test is not held out for that."""
+    for label in ("test", "exam"):
+        write(tmp_path / f"label={label}" / "0.parquet", image=STRUCTS)
+    assert {(item.label, item.is_held_out) for item in open_source(tmp_path).items} == {("test", None), ("exam", None)}
+
+
+def test_times_with_nanoseconds(tmp_path: Path) -> None:
+    """Without pandas, pyarrow refuses to make Python's objects of them."""
+    counts = [1_700_000_000_123_456_789 + day * 86_400 * 10**9 for day in range(ROWS)]
+    others = {
+        "zoned": pa.array(counts, pa.timestamp("ns", "UTC")),
+        "took": pa.array(range(1, ROWS + 1), pa.duration("ns")),
+        "clock": pa.array(range(1, ROWS + 1), pa.time64("ns")),
+        "visits": pa.array([[count] for count in counts], pa.list_(pa.timestamp("ns"))),
+    }
+    path = write(tmp_path / "t.parquet", at=pa.array(counts, pa.timestamp("ns")), label=WORDS, **others)
+    assert rows_in(path, Oddities())[1][0] == "2023-11-14 22:13:20.123456"
+    assert {"weekday(at)", "weekday(zoned)"} <= {*features(path)}

@@ -34,3 +34,32 @@ def test_what_cannot_be_read_says_what_to_do(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setitem(sys.modules, "python_calamine", None)
     with pytest.raises(DataError, match=r"pip install 'gossip-sgd\[excel\]'; or save it as CSV"):
         open_source(tmp_path / "t.xlsx")
+
+
+TABLE = [("length", "class"), *((n / 4, "ab"[n % 2]) for n in range(40))]
+LOOKUP = [("code", "town"), *((n, f"town {n}") for n in range(500))]
+
+
+@pytest.mark.parametrize("state", ["hidden", "veryHidden"])
+def test_a_hidden_sheet_does_not_win(tmp_path: Path, state: str) -> None:
+    """Such sheets hold the lists of drop-down cells, and their owners do not know of them."""
+    (tmp_path / "t").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}, {"Lists": state}))
+    source = open_source(tmp_path / "t")
+    assert source.classes == ("a", "b") and source.odd.lines() == ["hidden sheets of t that are not read: 1 (Lists)"]
+    (tmp_path / "t").write_bytes(xlsx({"Front": [], "Data": TABLE}, {"Data": state}))
+    assert len(open_source(tmp_path / "t").items) == 40
+
+
+def test_the_label_chooses_the_sheet(tmp_path: Path) -> None:
+    (tmp_path / "t.xlsx").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}))
+    with pytest.raises(DataError, match=r"'Lists' is the largest: 1 \(Data\); --label COLUMN chooses the sheet"):
+        open_source(tmp_path / "t.xlsx")
+    assert open_source(tmp_path / "t.xlsx", "class").classes == ("a", "b")
+
+
+@pytest.mark.parametrize(("place", "said"), [("XFD1048576", "save it as CSV"), ("XFD200", "far outside the table")])
+def test_a_far_cell_does_not_fill_the_memory(tmp_path: Path, place: str, said: str) -> None:
+    """At the first, python-calamine before 0.11 aborts the process."""
+    (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": TABLE}, last_cell=place))
+    with pytest.raises(DataError, match=said):
+        open_source(tmp_path / "t.xlsx")

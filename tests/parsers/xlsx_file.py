@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import io
 import zipfile
+from string import ascii_uppercase
 
 MAIN = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
 OFFICE = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 PACKAGE = "http://schemas.openxmlformats.org/package/2006"
 
 
-def xlsx(sheets: dict[str, list[tuple[str | float, ...]]]) -> bytes:
-    """The least that a spreadsheet file must have."""
+def xlsx(
+    sheets: dict[str, list[tuple[str | float, ...]]], states: dict[str, str] | None = None, last_cell: str = ""
+) -> bytes:
+    """The least that a spreadsheet file must have.
+
+    states: "hidden" or "veryHidden", by sheet. last_cell: the place of one more cell in each sheet, such as "Z9000".
+    """
 
     def cell(value: str | float) -> str:
         if isinstance(value, str):
@@ -36,7 +42,10 @@ def xlsx(sheets: dict[str, list[tuple[str | float, ...]]]) -> bytes:
             f'<Relationships xmlns="{PACKAGE}/relationships"><Relationship Id="rId1" '
             f'Type="{OFFICE}/officeDocument" Target="xl/workbook.xml"/></Relationships>',
         )
-        named = "".join(f'<sheet name="{name}" sheetId="{n}" r:id="rId{n}"/>' for n, name in enumerate(sheets, 1))
+        named = "".join(
+            f'<sheet name="{name}" state="{(states or {}).get(name, "visible")}" sheetId="{n}" r:id="rId{n}"/>'
+            for n, name in enumerate(sheets, 1)
+        )
         book = f'<workbook xmlns="{MAIN}" xmlns:r="{OFFICE}"><sheets>{named}</sheets></workbook>'
         file.writestr("xl/workbook.xml", book)
         links = "".join(
@@ -46,6 +55,8 @@ def xlsx(sheets: dict[str, list[tuple[str | float, ...]]]) -> bytes:
         file.writestr("xl/_rels/workbook.xml.rels", links)
         for n, rows in enumerate(sheets.values(), 1):
             body = "".join(f"<row>{''.join(map(cell, row))}</row>" for row in rows)
+            if last_cell:
+                body += f'<row r="{last_cell.lstrip(ascii_uppercase)}"><c r="{last_cell}"><v>1</v></c></row>'
             sheet = f'<worksheet xmlns="{MAIN}"><sheetData>{body}</sheetData></worksheet>'
             file.writestr(f"xl/worksheets/sheet{n}.xml", sheet)
     return stream.getvalue()

@@ -115,6 +115,8 @@ def label_column(heads: Sequence[str], wanted: str, table: str) -> int | None:
     """The column that is called `wanted`, or else like a label; None where none is. Raises DataError."""
     words = [plain(head) for head in heads]
     if wanted:
+        if wanted in heads:  # CD4- beside CD4+
+            return heads.index(wanted)
         if plain(wanted) in words:
             return words.index(plain(wanted))
         number = wanted.casefold().removeprefix("column").strip()  # as a message calls one without a name

@@ -25,8 +25,9 @@ from gossip.errors import DataError
 
 CLASSES_MOST = 65_536  # a label is one uint16
 QUANTITY_FROM = 1000  # different numbers as labels, from which on they may be a quantity
+CODES_MOST = 10  # different numbers in the first column of a table without names, which then may be its label
 HEADED_WITHIN = 20  # rows: above the columns' names there may be a title
-COUNTS = {"", "index", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}  # headings of row numbers
+COUNTS = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}  # headings of row numbers
 NUMBERS = {"no", "nr", "num", "number", "nummer", "key"}  # the last word of others: customer_no
 NO_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}  # end so, too
 
@@ -120,6 +121,8 @@ def new_rows(rows: Rows, columns: Sequence[Column], name: str) -> NDArray[np.uin
     heads = _titles(heads)
     if not heads and len(rows[0]) == len(sources):
         heads = [*sources]
+    elif not heads and sources.keys() <= {*(unnamed := _titles([""] * len(rows[0])))}:  # with its label, as adult.test
+        heads = unnamed
     if not body:
         raise DataError(f"{name}: a table without rows")
     unpacked, found = _unpacked(heads, [*zip(*body, strict=True)])
@@ -280,8 +283,16 @@ def _label(heads: Sequence[str], columns: Columns, name: str, odd: Oddities, wan
         if heads[guess]:
             odd.add("taken for the label, though its name does not say so (--label chooses another)", heads[guess])
         return guess
+    if not any(heads) and len(heads) - 1 in wordy and 0 not in wordy and not _may_be_codes(columns[0]):
+        odd.add("taken for the label, since it is the last (--label chooses another)", f"column {len(heads)}")
+        return len(heads) - 1
     names = ", ".join(head or f"column {number + 1}" for number, head in enumerate(heads[:20]))
     raise DataError(f"{name}: which column is the label? Say it with --label NAME; it has {names}")
+
+
+def _may_be_codes(cells: Cells) -> bool:
+    """Whether a column has so few different cells that it may well be the label."""
+    return len({*as_text(cells)}) <= CODES_MOST
 
 
 def _refuse_what_is_no_class(labels: Sequence[str], title: str, name: str) -> None:

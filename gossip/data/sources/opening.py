@@ -15,9 +15,11 @@ from gossip.data.sources.from_table import SAMPLED, label_by_table, label_by_tab
 from gossip.data.sources.numbers import from_columns, from_number_table
 from gossip.data.sources.parts import are_numbered_parts
 from gossip.data.sources.quick_table import BYTES_LEAST, read_columns
+from gossip.data.sources.recognising import is_parquet, is_table, parquet_files, tables_by_content
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
-from gossip.data.sources.text_table import SUFFIXES, read_rows
+from gossip.data.sources.spreadsheets import about_sheets
+from gossip.data.sources.text_table import SUFFIXES, read_rows, unpacked
 from gossip.data.sources.trees import (
     ARCHIVE_SUFFIXES,
     FILES_MAX,
@@ -69,30 +71,28 @@ def _open(path: Path, label: str, classes: Sequence[str]) -> Source:
         raise DataError(
             f"{path}: no such file or folder; expected pictures in a folder per class, or a table of labels"
         )
-    suffix = path.suffix.lower()
-    if path.is_file() and suffix == ".npz":
+    if path.is_file() and path.suffix.lower() == ".npz":
         return from_npz(path.read_bytes(), path.name)
-    if path.is_file() and suffix == ".parquet":
+    if path.is_file() and is_parquet(path):
         from gossip.data.sources.parquet import from_parquet
 
         return from_parquet({path.name: path}, label)
-    if path.is_file() and suffix in SUFFIXES:
+    if is_table(path):
         return _from_table(path, label)
     return _from_tree(open_tree(path), path, label, classes)
 
 
 def is_own_data(path: Path) -> bool:
-    """Whether `open_source` may make something of a path, by its name and kind alone."""
+    """Whether `open_source` may make something of a path, by its name, its kind and its first bytes."""
     path = path.expanduser()
-    return path.is_dir() or (
-        path.is_file() and path.name.lower().endswith((*SUFFIXES, *ARCHIVE_SUFFIXES, ".npz", ".parquet"))
-    )
+    is_packed = path.is_file() and path.name.lower().endswith((*ARCHIVE_SUFFIXES, ".npz"))
+    return path.is_dir() or is_packed or is_table(path)
 
 
 def stamp(path: Path) -> bytes:
     """Differs where the data do: of the names, sizes and times of all files that `open_source` may read."""
     files = FolderTree(path).paths if path.is_dir() else {path.name: path}
-    if path.is_file() and path.suffix.lower() in SUFFIXES and (tree := _around(path)):
+    if is_table(path) and not is_parquet(path) and (tree := _around(path)):
         files |= {name: file for name, file in tree.paths.items() if is_picture(name)}
     told = hashlib.sha256(READING + os.fsencode(path.resolve()))
     for name, file in sorted(files.items()):
@@ -114,7 +114,7 @@ def _around(table: Path) -> FolderTree | None:
 
 def _from_table(path: Path, label: str) -> Source:
     """A table that names pictures beside it, or one of numbers."""
-    odd, data = Oddities(), path.read_bytes()
+    odd, data = Oddities(), unpacked(path.read_bytes(), path.name)
     tree = _around(path)
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
     if len(data) >= BYTES_LEAST and (quick := read_columns(data)):
@@ -123,13 +123,13 @@ def _from_table(path: Path, label: str) -> Source:
         if not _name_pictures([*zip(*words, strict=True)], pictures):
             del data, quick, words  # for the memory
             return from_columns(heads, columns, path.name, odd, label)
-    rows = read_rows(data, path.name, odd)
+    rows = read_rows(data, path.name, odd, label)
     refused = DataError(f"{path}: names pictures that are not in its folder; put the table beside them")
     if not _name_pictures(rows, pictures):
         try:
             return from_number_table(rows, path.name, odd, label)
         except DataError as error:
-            refused = error
+            refused = DataError(f"{error}{about_sheets(path.name, odd)}")
     if tree and pictures and (items := label_by_table(rows, pictures, path.name, odd, label)):
         return _of_pictures(tree, items, odd, path)
     raise refused
@@ -158,6 +158,9 @@ def _from_tree(tree: Tree, path: Path, label: str, known: Sequence[str]) -> Sour
     if len(classes) > 1 and not label and not are_numbered_parts(classes):
         return _of_pictures(tree, items, odd, path)
     found = label_by_tables(tree, _tables(names, pictures), pictures, odd, label) or label_by_own_name(pictures, odd)
+    if not found and len(classes) < 2:
+        with contextlib.suppress(DataError):  # a list of the pictures, without labels
+            found = label_by_tables(tree, tables_by_content(tree), pictures, odd, label)
     if known and len({item.label for item in found}) < 2:
         found = found or label_by_only_folder(pictures, path.resolve().name.partition(".")[0], known)
         return _source_of(tree, found, odd)
@@ -214,17 +217,22 @@ def _of_arrays(tree: Tree, path: Path, bases: dict[str, str], label: str) -> Sou
         return from_idx(tree, idx)
     if any(base in CIFAR_FILES[:3] for base in bases.values()) or {"meta", "train", "test"} <= {*bases.values()}:
         return from_cifar(tree, [name for name, base in bases.items() if base.startswith(CIFAR_FILES)])
-    tables = [name for name in tree.names if name.lower().endswith(".parquet")]
-    if tables and isinstance(tree, FolderTree):
+    if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
         from gossip.data.sources.parquet import from_parquet
 
-        return from_parquet({name: tree.paths[name] for name in tables}, label)
+        return from_parquet(files, label)
     single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
+    single = single or tables_by_content(tree)
     if len(single) == 1 and single[0].lower().endswith(".npz"):
         return from_npz(tree.read(single[0]), single[0])
     if len(single) == 1:
         odd = Oddities()
-        return from_number_table(read_rows(tree.read(single[0]), single[0], odd), single[0], odd, label)
+        return from_number_table(read_rows(tree.read(single[0]), single[0], odd, label), single[0], odd, label)
+    if single and not any(name.lower().endswith(".npz") for name in single):
+        first = "" if path.is_dir() else "unpack it, and "
+        raise DataError(
+            f"{path}: several tables, such as {', '.join(single[:SHOWN])}; {first}give the path of one table"
+        )
     if not tree.names:
         raise DataError(f"{path}: nothing is in it; {EXPECTED}")
     shown = ", ".join(tree.names[:SHOWN])

@@ -5,20 +5,26 @@ Needs pyarrow, an extra. The columns that are read stay in memory.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import numpy as np
 
 from gossip.data.sources.arrays import IMAGE_WORDS
 from gossip.data.sources.from_names import part_of
-from gossip.data.sources.from_table import LABEL_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
+from gossip.data.sources.from_table import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
 from gossip.data.sources.numbers import as_text, from_columns
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.errors import DataError, MissingExtraError
-from gossip.util.text import parse_json
+from gossip.util.text import normalised, parse_json
+
+NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # in a partition's folder, for rows whose cell is missing
+UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
 def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
@@ -26,15 +32,11 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
 
     files: by their names in the data set, which may say "train". wanted: the label's column; "" to find it.
     """
-    try:
-        from pyarrow import ArrowException, parquet
-    except ImportError as error:
-        raise MissingExtraError("Parquet files need pyarrow: pip install 'gossip-sgd[parquet]'") from error
     odd, items, places = Oddities(), [], []  # places: the column of an item's picture, and the row there
     all_names: list[str] = []
     for name, path in files.items():
-        try:
-            schema = parquet.read_schema(path)
+        with _clear_errors(path):
+            schema = _schema(name, path)
             pictures = _picture_column(schema, wanted)
             if not pictures:
                 return _from_numbers(files, odd, wanted)
@@ -42,13 +44,13 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
             if label is None:
                 odd.add("files without a column of labels, left out", name)
                 continue
-            table = parquet.read_table(path, columns=[pictures, label])
-        except (ArrowException, OSError) as error:
-            raise DataError(f"{path}: cannot be read as Parquet ({error})") from error
+            table = _read(name, path, [pictures, label])
+            values = _values(table[label])
         names, contents = _class_names(schema, label), _contents(table[pictures])
         all_names += names
-        for row, (value, is_there) in enumerate(zip(table[label].to_pylist(), contents.is_valid(), strict=True)):
-            item = Item(f"{name} row {row + 1}", _word(value, names), part_of(name))
+        part = part_of("/".join(each for each in name.split("/") if not each.startswith(f"{label}=")))
+        for row, (value, is_there) in enumerate(zip(values, contents.is_valid(), strict=True)):
+            item = Item(f"{name} row {row + 1}", _word(value, names), part)
             if not is_there.as_py():
                 odd.add("rows that hold no picture, left out", item.name)
             elif item.label.casefold() in UNLABELLED:
@@ -68,6 +70,75 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
 
     items = [item._replace(label=word) for item, word in zip(items, words, strict=True)]
     return Source(items, Pictures(content, [item.name for item in items]), odd)
+
+
+def rows_of_parquet(files: Mapping[str, Path]) -> list[list[str]]:
+    """The columns' names, then the rows of all files, as text. files: as for `from_parquet`, which raises the same."""
+    titles, columns = _table(files)
+    return [titles, *map(list, zip(*map(as_text, columns), strict=True))]
+
+
+@contextmanager
+def _clear_errors(path: Path) -> Iterator[None]:
+    try:
+        from pyarrow import ArrowException
+    except ImportError as error:
+        raise MissingExtraError("Parquet files need pyarrow: pip install 'gossip-sgd[parquet]'") from error
+    try:
+        yield
+    except (ArrowException, OSError, ValueError, OverflowError) as error:
+        raise DataError(f"{path}: cannot be read as Parquet ({error})") from error
+
+
+def _partitions(name: str) -> dict[str, str]:
+    """The columns that a file has in the names of its folders, and their cells: site=north/year=2024/0.parquet."""
+    pairs = (normalised("NFC", folder).partition("=") for folder in name.split("/")[:-1])
+    return {
+        unquote(head): "" if cell == NO_VALUE else unquote(cell) for head, is_pair, cell in pairs if head and is_pair
+    }
+
+
+def _schema(name: str, path: Path) -> Any:
+    """Of a file, with its partition columns."""
+    from pyarrow import field, parquet, string
+
+    schema = parquet.read_schema(path)
+    for head in _partitions(name):
+        schema = schema if head in schema.names else schema.append(field(head, string()))
+    return schema
+
+
+def _read(name: str, path: Path, heads: list[str] | None = None) -> Any:
+    """These columns of a file, or all; and its partition columns."""
+    from pyarrow import parquet, repeat
+
+    with parquet.ParquetFile(path) as file:
+        table = file.read(heads and [head for head in heads if head in file.schema_arrow.names])
+    for head, cell in _partitions(name).items():
+        table = table if head in table.column_names else table.append_column(head, repeat(cell, len(table)))
+    return table
+
+
+def _index_columns(schema: Any) -> list[str]:
+    """In which pandas stored the index of its rows. A RangeIndex has none, and is noted as an object."""
+    try:
+        noted = [*parse_json((schema.metadata or {})[b"pandas"])["index_columns"]]
+    except (KeyError, ValueError, TypeError):
+        noted = []
+    return [head for head in schema.names if head in noted or UNNAMED_INDEX.fullmatch(head)]
+
+
+def _values(column: Any) -> list[Any]:
+    """A column's cells as Python's objects, whose times have no nanoseconds."""
+    from pyarrow import duration, time64, timestamp, types
+
+    kind = column.type.value_type if types.is_dictionary(column.type) else column.type
+    if getattr(kind, "unit", "") == "ns":
+        coarser = time64("us") if types.is_time(kind) else duration("us")
+        column = column.cast(kind).cast(timestamp("us", kind.tz) if types.is_timestamp(kind) else coarser, safe=False)
+    elif types.is_nested(kind) and "[ns" in str(kind):  # neither a label nor a feature
+        return [None] * len(column)
+    return list(column.to_pylist())
 
 
 def _picture_column(schema: Any, wanted: str) -> str:
@@ -128,19 +199,35 @@ def _word(value: Any, names: list[str]) -> str:
 
 
 def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str) -> Source:
-    """Tables without pictures, one below the other."""
-    from pyarrow import parquet
+    """Tables without pictures. pandas' index tells in which order the rows were collected, so it is no feature."""
+    called, path = next(iter(files.items()))
+    schema = _schema(called, path)
+    label = label_column(schema.names, wanted, called) if plain(wanted) in {"", *map(plain, schema.names)} else None
+    index = [
+        head
+        for head in _index_columns(schema)
+        if plain(head) not in PART_WORDS and (label is None or head != schema.names[label])
+    ]
+    odd.add(f"columns of {called} that are pandas' index, left out (reset_index() makes them features)", *index)
+    return from_columns(*_table(files, index), called, odd, wanted)
 
-    called, heads = next(iter(files)), [*parquet.read_schema(next(iter(files.values()))).names]
+
+def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
+    """(the columns' names, their cells) of all files, one below the other. Raises DataError."""
+    called, path = next(iter(files.items()))
+    with _clear_errors(path):
+        heads = _kept(_schema(called, path).names, without)
     found: list[list[list[Cells]]] = [[] for _ in heads]  # by column and file
     for name, path in files.items():
-        table = parquet.read_table(path)
-        if table.column_names != heads:
-            raise DataError(f"{name}: has the columns {', '.join(table.column_names)}; expected {', '.join(heads)}")
-        names, columns = _all_class_names(table.schema), table.columns
-        del table  # so that each column's memory is free once it is read
-        for head, parts in zip(reversed(heads), reversed(found), strict=True):
-            parts.append(_columns(columns.pop(), names.get(head, [])))
+        with _clear_errors(path):
+            table = _read(name, path)
+            if (own := _kept(table.column_names, without)) != heads:
+                raise DataError(f"{name}: has the columns {', '.join(own)}; expected {', '.join(heads)}")
+            names = _all_class_names(table.schema)
+            columns = [each for head, each in zip(table.column_names, table.columns, strict=True) if head in heads]
+            del table  # so that each column's memory is free once it is read
+            for head, parts in zip(reversed(heads), reversed(found), strict=True):
+                parts.append(_columns(columns.pop(), names.get(head, [])))
     titles: list[str] = []
     joined: list[Cells] = []
     for head, parts in zip(heads, found, strict=True):
@@ -151,7 +238,12 @@ def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str) -> Sour
         joined += [_joined([part[place] for part in parts]) for place in range(width)]
     if not joined or not len(joined[0]):
         raise DataError(f"{called}: a table without rows")
-    return from_columns(titles, joined, called, odd, wanted)
+    return titles, joined
+
+
+def _kept(heads: Sequence[str], without: Collection[str]) -> list[str]:
+    """An index without a name is never kept: of a folder's files, only some may have one."""
+    return [head for head in heads if head not in without and not UNNAMED_INDEX.fullmatch(head)]
 
 
 def _joined(parts: list[Cells]) -> Cells:
@@ -179,4 +271,4 @@ def _columns(column: Any, names: list[str]) -> list[Cells]:
         numbers = column.to_numpy().astype(np.float64)
         numbers[np.isinf(numbers)] = np.nan
         return [numbers]
-    return [[_word(value, names) for value in column.to_pylist()]]
+    return [[_word(value, names) for value in _values(column)]]

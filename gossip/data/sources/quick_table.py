@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.numerals import MISSING
-from gossip.data.sources.text_table import AROUND, SNIFFED_ROWS, are_names, separator_of
+from gossip.data.sources.text_table import ARFF, AROUND, SNIFFED_ROWS, are_names, separator_of
 from gossip.util.text import normalised
 
 BYTES_LEAST = 4 << 20
@@ -40,6 +40,8 @@ def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
         return None
     names = [normalised("NFC", name).strip(AROUND) for name in names]
     if "\0" in lines[0] or lines[0].lstrip()[:1] in ("{", "[") or not separator or len(names) < 2:
+        return None
+    if ARFF.match("\n".join(lines).replace("\r", "")):
         return None
     is_headed = are_names(names, below)
     if is_headed and sum(map(bool, names)) <= max(1, len(names) // 2):  # a title

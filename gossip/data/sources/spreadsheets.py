@@ -6,6 +6,7 @@ import datetime
 import io
 import zipfile
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE
@@ -14,30 +15,67 @@ from gossip.errors import DataError
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
 BEGINNINGS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # of such files
+HEADED_WITHIN = 20  # rows: above the columns' names there may be a title
+# Of the rectangle around a sheet's cells, all of which become Python objects. A cell with content takes several bytes.
+CELLS_ALWAYS_READ, CELLS_PER_BYTE = 2_000_000, 10
+NOT_READ = "sheets of {} that are not read"
 
 
-def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities) -> Iterator[Sequence[str]]:
-    """The rows of the largest sheet, as text. Raises DataError, also where the package is missing."""
+def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities, column: str = "") -> Iterator[Sequence[str]]:
+    """The rows of the largest visible sheet, as text. Raises DataError, also where the package is missing.
+
+    column: a heading; sheets that have it come first. A hidden sheet is read only where all visible ones are empty.
+    """
     try:
-        from python_calamine import CalamineError, CalamineWorkbook
+        from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
     except ModuleNotFoundError as error:
         raise DataError(
             f"{name}: spreadsheets need python-calamine: pip install 'gossip-sgd[excel]'; or save it as CSV"
         ) from error
-    if _unpacked_bytes(data) > UNPACKED_MAX:
+    size = _unpacked_bytes(data)
+    if size > UNPACKED_MAX:
         raise DataError(f"{name}: more than {UNPACKED_MAX >> 20} MB of cells; save it as CSV")
     try:
         book = CalamineWorkbook.from_filelike(io.BytesIO(data))
-        sheets = {sheet: book.get_sheet_by_name(sheet).to_python() for sheet in book.sheet_names}
+        hidden = [sheet.name for sheet in book.sheets_metadata if sheet.visible != SheetVisibleEnum.Visible]
+        visible = [sheet for sheet in book.sheet_names if sheet not in hidden]
+        filled = _filled(book, visible, size) or _filled(book, hidden, size)
     except (CalamineError, ValueError, OSError) as error:
         raise DataError(f"{name}: cannot be read as a spreadsheet ({error}); save it as CSV") from error
-    filled = {sheet: rows for sheet, rows in sheets.items() if rows}
     if not filled:
         raise DataError(f"{name}: an empty spreadsheet; expected a table, or save it as CSV")
-    largest = max(filled, key=lambda sheet: len(filled[sheet]))
-    others = [sheet for sheet in filled if sheet != largest]
-    odd.add(f"sheets of {name} that are not read, because {largest!r} is the largest", *others)
-    return ([_text(cell) for cell in row] for row in filled[largest])
+    chosen = max(filled, key=lambda sheet: (_has(filled[sheet], column), len(filled[sheet])))
+    is_largest = len(filled[chosen]) == max(map(len, filled.values()))
+    why = "is the largest" if is_largest else f"has the column {column!r}"
+    others = [sheet for sheet in filled if sheet != chosen]
+    odd.add(f"{NOT_READ.format(name)}, because {chosen!r} {why}", *others)
+    odd.add(f"hidden {NOT_READ.format(name)}", *(sheet for sheet in hidden if sheet not in filled))
+    return ([_text(cell) for cell in row] for row in filled[chosen])
+
+
+def about_sheets(name: str, odd: Oddities) -> str:
+    """For the end of an error about a table: which of several sheets was read; "" where there was no choice."""
+    told = next((line for line in odd.lines() if line.startswith(NOT_READ.format(name))), "")
+    return told and f"; {told}; --label COLUMN chooses the sheet that has this column"
+
+
+def _filled(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[list[object]]]:
+    """The rows with content, by sheet. size: the file's bytes, unpacked. Raises ValueError, CalamineError."""
+    found = {}
+    for title in sheets:
+        sheet = book.get_sheet_by_name(title)
+        if sheet.height * sheet.width > max(CELLS_ALWAYS_READ, CELLS_PER_BYTE * size):
+            raise ValueError(f"a cell of sheet {title!r} lies far outside the table: delete it")
+        if rows := [row for row in sheet.to_python() if row.count("") < len(row)]:
+            found[title] = rows
+    return found
+
+
+def _has(rows: Sequence[Sequence[object]], column: str) -> bool:
+    wanted = column.strip().casefold()
+    return bool(wanted) and any(
+        _text(cell).strip().casefold() == wanted for row in rows[:HEADED_WITHIN] for cell in row
+    )
 
 
 def _unpacked_bytes(data: bytes) -> int:

@@ -1,4 +1,4 @@
-"""Reads tables of text as spreadsheets, Windows and programs write them: CSV with any separator, and JSON."""
+"""Reads tables of text as spreadsheets, Windows and programs write them: CSV with any separator, JSON and ARFF."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 
 from gossip.data.sources.json_table import refuse_blanks, rows_from_json
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.spreadsheets import BEGINNINGS, rows_of_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
-from gossip.errors import DataError
+from gossip.data.sources.trees import read_at_most, unpacker_of
+from gossip.data.zips import DAMAGE
+from gossip.errors import DataError, cause
 from gossip.util.text import decode, normalised
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
@@ -26,18 +29,25 @@ OLD_ENCODING = "cp1252"  # Excel's on Windows in Western Europe and America; eve
 AROUND = " \t\u00a0\ufeff"  # cells
 COUNTED_LEAST = 8  # columns that are called 0, 1, 2 ...: fewer may be the first row of numbers
 KNOWN_MAX = 50_000  # different cells that are kept once
+UNPACKED_MAX = 1 << 30  # bytes of a compressed table
+RECURRING = 0.8  # of a first row's cells occur again in their columns, where it is a row like the others
+COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # above a table; C4.5's begin with |, as in UCI's adult.test
+ARFF = re.compile(r"(?:%.*\n|[ \t]*\n)*@relation\b", re.IGNORECASE)  # of Weka and OpenML
+ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", re.IGNORECASE | re.MULTILINE)
 
 Rows = list[list[str]]
 
 
-def read_rows(data: bytes, name: str, odd: Oddities) -> Rows:
+def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
     """The table's rows, all of one length, cells without spaces around them. Raises DataError.
 
-    Rows without content are left out; a line that names the columns is the caller's to find.
+    Rows without content are left out; a line that names the columns is the caller's to find. column: one that
+    the table should have, by which a spreadsheet's sheet is chosen.
     """
-    found = rows_of_spreadsheet(data, name, odd) if data[:4] in BEGINNINGS else _from_text(data, name, odd)
-    known = _Cells()
+    data = unpacked(data, name)
+    is_spreadsheet, known = data[:4] in BEGINNINGS, _Cells()
     try:
+        found = rows_of_spreadsheet(data, name, odd, column) if is_spreadsheet else _from_text(data, name, odd)
         rows = [cells for row in found if any(cells := known.of(row))]
     except csv.Error as error:
         raise DataError(f"{name}: cannot be read as a table ({error})") from error
@@ -49,14 +59,43 @@ def read_rows(data: bytes, name: str, odd: Oddities) -> Rows:
     return [row if len(row) == width else row[:width] + [""] * (width - len(row)) for row in rows]
 
 
-def are_names(row: Sequence[str], below: Iterable[Sequence[str]]) -> bool:
+def unpacked(data: bytes, name: str) -> bytes:
+    """The content of a file that gzip, bzip2 or xz compressed; any other as it is. Raises DataError."""
+    unpacker = unpacker_of(data)
+    if unpacker is None:
+        return data
+    try:
+        content = read_at_most(unpacker(io.BytesIO(data)), UNPACKED_MAX + 1)
+    except DAMAGE as error:
+        raise DataError(f"{name}: a damaged compressed file ({cause(error)}); copy or download it again") from error
+    if len(content) > UNPACKED_MAX:
+        raise DataError(f"{name}: more than {UNPACKED_MAX >> 20} MB when unpacked; unpack it first")
+    return content
+
+
+def first_rows(text: str) -> list[Sequence[str]]:
+    """The first rows that are not empty, with as many cells as each has; [] where the text cannot be read so."""
+    try:
+        return [*islice((row for row in _from_csv(text) if any(row)), SNIFFED_ROWS)]
+    except csv.Error:
+        return []
+
+
+def are_names(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Whether a row names the columns: it has no numbers, or counts columns, as pandas calls those without a name.
 
     below: some rows, in which a name such as "label" does not occur again.
     """
     numbers = [cell for cell in row if is_number(cell)]
-    if not numbers:
-        return True
+    if not numbers:  # a table of words may have no names, too; two files that were joined repeat theirs
+        others = [other for other in below if [cell.strip(AROUND) for cell in other] != [*row]]
+        again = {
+            place
+            for other in others
+            for place, cell in enumerate(other[: len(row)])
+            if cell.strip(AROUND) == row[place]
+        }
+        return sum(bool(row[place]) for place in again) < RECURRING * len(row)
     if numbers not in ([str(first + place) for place in range(len(numbers))] for first in (0, 1)):
         return False
     words = [place for place, cell in enumerate(row) if cell and not is_number(cell)]
@@ -87,6 +126,9 @@ def _filled(row: Sequence[str]) -> int:
 
 def _from_csv(text: str) -> Iterable[Sequence[str]]:
     """The rows, read while they are asked for. Raises csv.Error then."""
+    if ARFF.match(text):
+        return _from_arff(text)
+    text = _without_comments(text)
     first, _, rest = text.partition("\n")
     if first.lower().startswith("sep=") and len(first.strip()) == 5:  # a line for Excel alone
         separator, text = first.strip()[4], rest
@@ -95,6 +137,33 @@ def _from_csv(text: str) -> Iterable[Sequence[str]]:
     if not separator:
         return _by_spaces(text)
     return csv.reader(_lines(text), delimiter=separator)
+
+
+def _without_comments(text: str) -> str:
+    """Without comments at its beginning. A line that may name the columns stays, as "#,name,class" and "# a b c"."""
+    found = COMMENTS.match(text)
+    comments = found[0].strip().split("\n") if found else [""]
+    if not found or not comments[0] or len(comments) > SNIFFED_ROWS or found.end() == len(text):
+        return text
+    rest, last = text[found.end() :], comments[-1]
+    first = rest.partition("\n")[0]
+    if separator := separator_of(rest):
+        width = len(next(csv.reader([first], delimiter=separator)))
+        names = last if last.count(separator) >= max(1, width // 2) else ""
+    else:
+        names = next((line for line in (last, last[1:]) if len(line.split()) == len(first.split())), "")
+    return f"{names}\n{rest}" if names else rest
+
+
+def _from_arff(text: str) -> Iterable[Sequence[str]]:
+    head, *body = re.split(r"(?im)^[ \t]*@data[ \t]*$", text, maxsplit=1)
+    rows = "".join(body)
+    if rows.lstrip().startswith("{"):
+        raise csv.Error("sparse ARFF is not read; save it as CSV")
+    lines = (line for line in _lines(rows) if not line.startswith("%"))
+    quote = '"' if rows.count('"') > rows.count("'") else "'"
+    cells = csv.reader(lines, quotechar=quote, escapechar="\\", skipinitialspace=True)
+    return chain([["".join(names) for names in ATTRIBUTE.findall(head)]], cells)
 
 
 def _lines(text: str) -> Iterator[str]:

@@ -52,6 +52,11 @@ def is_picture(name: str) -> bool:
     return end in PICTURE_SUFFIXES and PurePosixPath(name).suffix.lower() == end
 
 
+def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
+    """What opens a compressed file that begins so; None for any other file."""
+    return next((opener for start, opener in UNPACKERS.items() if begin.startswith(start)), None)
+
+
 def open_tree(path: Path) -> Tree:
     """The files in a folder or an archive; of a folder that holds archives and no pictures, those inside them.
 
@@ -70,7 +75,10 @@ def open_tree(path: Path) -> Tree:
             return TarTree(path)
     except (tarfile.TarError, *DAMAGE) as error:
         raise DataError(f"{path}: a damaged archive ({cause(error)}); copy or download it again") from error
-    raise DataError(f"{path}: neither a folder nor a zip or tar file; expected pictures in a folder per class")
+    raise DataError(
+        f"{path}: neither a table, a folder, nor a zip or tar file; expected a table with equally many cells in each "
+        "row, such as a CSV file, or pictures in a folder per class"
+    )
 
 
 class FolderTree:
@@ -254,7 +262,7 @@ def _uncompressed(path: Path) -> BinaryIO:
     file = path.open("rb")
     magic = file.read(6)
     file.seek(0)
-    opener = next((opener for start, opener in UNPACKERS.items() if magic.startswith(start)), None)
+    opener = unpacker_of(magic)
     if opener is None:
         return file
     most = RATIO_MAX * path.stat().st_size

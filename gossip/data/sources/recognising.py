@@ -1,0 +1,106 @@
+"""Tells tables from other files by their content, since many are called adult.data, part-00000 or iris.csv.gz."""
+
+from __future__ import annotations
+
+import io
+import re
+import zipfile
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+from gossip.data.sources.numerals import is_number
+from gossip.data.sources.spreadsheets import BEGINNINGS
+from gossip.data.sources.text_table import SUFFIXES, first_rows
+from gossip.data.sources.trees import ARCHIVE_SUFFIXES, FolderTree, Tree, is_picture, read_at_most, unpacker_of
+from gossip.data.zips import DAMAGE
+from gossip.errors import DataError
+
+PARQUET = b"PAR1"  # how such a file begins
+WORKBOOKS = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # one is in each spreadsheet that is a zip file
+HEAD_BYTES = 1 << 18  # of a file, by which it is judged: some rows even of a table of pixels
+REGULAR = 0.8  # of a table's first lines have equally many cells
+ROWS_AMONG_OTHERS = 10  # that a table has at least, to be picked out of a folder
+OPENED_MOST = 50  # files of a folder
+# Names that say what a file is, although its lines may look like a table's.
+NO_TABLES = (".toml", ".names", ".md", ".py", ".svg", ".xml", ".html", ".log", ".npz", *ARCHIVE_SUFFIXES)
+CONTROL = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # in no text; 1A ends the files of DOS
+SETTING = re.compile(r"""^[ \t]*(\[+[\w. -]+\]+[ \t]*(#.*)?$|(?!sep=.$)[\w."-]+[ \t]*=)""", re.MULTILINE)  # TOML
+
+
+def is_table(path: Path) -> bool:
+    """Whether a path is a file with a table of any format, by its name or else by its content."""
+    if not path.is_file():
+        return False
+    if path.name.lower().endswith((*SUFFIXES, ".parquet")) or is_parquet(path):
+        return True
+    if not _may_be_table(path.name):
+        return False
+    with suppress(*DAMAGE):
+        head = _head(path)
+        if zipfile.is_zipfile(path):
+            with zipfile.ZipFile(path) as archive:
+                return not WORKBOOKS.isdisjoint(archive.namelist())
+        return head[:4] == BEGINNINGS[1] or _is_text_table(head, rows_least=1)
+    return False
+
+
+def is_parquet(path: Path) -> bool:
+    """Whether a file is a Parquet file, or is called so and is no table of text."""
+    with suppress(*DAMAGE):
+        with path.open("rb") as file:
+            begin = file.read(len(PARQUET) + 1)
+        if begin.startswith(PARQUET) and CONTROL.match(begin[-1:].decode("latin-1")):  # PAR1 may be a column's name
+            return True
+        return path.suffix.lower() == ".parquet" and not _is_text_table(_head(path), rows_least=2)
+    return False
+
+
+def parquet_files(folder: FolderTree) -> dict[str, Path]:
+    """A folder's Parquet files by name. Hive calls them 000000_0; _metadata and the like hold no rows."""
+    named = {name: folder.paths[name] for name in folder.names if name.lower().endswith(".parquet")}
+    others = [name for name in folder.names if not folder.paths[name].name.startswith("_")]
+    if named or not any(is_parquet(folder.paths[name]) for name in others[:OPENED_MOST]):
+        return named
+    return {name: folder.paths[name] for name in others if is_parquet(folder.paths[name])}
+
+
+def tables_by_content(tree: Tree) -> list[str]:
+    """The files of a folder or an archive that hold a table of text, whatever they are called."""
+    found = []
+    for name in [*filter(_may_be_table, tree.names)][:OPENED_MOST]:
+        with suppress(DataError, *DAMAGE):
+            head = _head(tree.paths[name] if isinstance(tree, FolderTree) else tree.read(name))
+            found += [name] if _is_text_table(head, ROWS_AMONG_OTHERS) else []
+    return found
+
+
+def _may_be_table(name: str) -> bool:
+    return not is_picture(name) and not name.lower().endswith(NO_TABLES)
+
+
+def _head(given: Path | bytes) -> bytes:
+    """The beginning of a file's content, unpacked where it is compressed. Raises one of DAMAGE."""
+    if isinstance(given, Path) and not given.is_file():  # reading a pipe would wait for ever
+        return b""
+    with given.open("rb") if isinstance(given, Path) else io.BytesIO(given) as file:
+        unpacker = unpacker_of(file.read(8))
+        file.seek(0)
+        return read_at_most(unpacker(file) if unpacker else file, HEAD_BYTES)
+
+
+def _is_text_table(head: bytes, rows_least: int) -> bool:
+    """Whether a file begins like JSON, or with lines of equally many cells. An experiment file is no table."""
+    is_wide = head[:2] in (b"\xff\xfe", b"\xfe\xff")
+    text = head.decode("utf-16" if is_wide else "utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")
+    if len(head) == HEAD_BYTES and "\n" in text:
+        text = text.rpartition("\n")[0]
+    if CONTROL.search(text) or SETTING.search(text):
+        return False
+    if re.match(r'\s*(\{\s*"|\[\s*[\[{])', text):
+        return rows_least == 1  # among other files, JSON is mostly a description
+    rows = first_rows(text)
+    (width, count), *_ = Counter(map(len, rows)).most_common(1) or [(0, 0)]
+    if count < rows_least or count < REGULAR * (len(rows) - 1):
+        return False
+    return (width > 1 and count > 2) or any(is_number(cell.strip()) for cell in rows[-1] if len(rows[-1]) == width)

@@ -1,0 +1,115 @@
+"""Tables are recognised by their content, whatever their files are called."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import zipfile
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+from gossip.commands.predict_many import are_many
+from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.opening import is_own_data, open_source
+from gossip.data.sources.source import Oddities
+from gossip.data.sources.table_files import rows_in
+from gossip.errors import DataError
+from gossip.spec.experiment import experiment_folder
+
+ROWS = [(str(20 + n * 7 % 30), f"{n % 7}.5", ("oat", "rye")[n % 2]) for n in range(30)]
+
+
+def text(separator: str = ",", above: str = "") -> bytes:
+    return (above + "".join(f"{separator.join(row)}\n" for row in ROWS)).encode()
+
+
+def census(end: str = "") -> str:
+    """In the form of UCI's adult.data: no names, a space after each comma, words, ? and an empty last line."""
+    rows = (
+        f"{20 + n * 7 % 30}, {('State', 'Private', '?')[n % 3]}, {n % 9}, {('<=50K', '>50K')[n % 2]}{end}\n"
+        for n in range(60)
+    )
+    return "".join(rows) + "\n"
+
+
+ARFF = "% Seeds\n@RELATION seeds\n@attribute 'the age' real\n@attribute size real\n@attribute class {oat,rye}\n@data\n"
+TABLES = {
+    "seeds.data": text(),
+    "seeds": text(";", "age;size;label\n"),
+    "excel.dat": text(";", "sep=;\nage;size;label\n"),
+    "seeds.tab": text("\t").decode().encode("utf-16"),
+    "seeds.all-data": text("   "),
+    "numpy.out": text(" ", "# age size label\n"),
+    "noted.trn": text(",", "# from the field, in May, by hand\n# second try\n"),
+    "seeds.csv.gz": gzip.compress(text()),
+    "seeds.data.bz2": bz2.compress(text()),
+    "seeds.arff": text(",", ARFF),
+    "seeds.parquet": text(),
+    "marker.data": text(",", "PAR1,PAR2,label\n"),
+    "records": "".join(f'{{"a": {a}, "b": {b}, "label": "{label}"}}\n' for a, b, label in ROWS).encode(),
+}
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_a_table_of_any_name(tmp_path: Path, name: str) -> None:
+    path = tmp_path / name
+    path.write_bytes(TABLES[name])
+    source = open_source(path)
+    assert (source.classes, len(source.items), len(source.columns)) == (("oat", "rye"), 30, 2)
+    assert is_own_data(path) and are_many(path) and rows_in(path, Oddities())[-1] == [*ROWS[-1]]
+
+
+def test_a_heading_that_begins_like_a_comment_stays(tmp_path: Path) -> None:
+    (tmp_path / "t.csv").write_text('#,name,class\n1,"Lee, A.",x\n2,"Roe, B.",y\n')
+    assert rows_in(tmp_path / "t.csv", Oddities())[0] == ["#", "name", "class"]
+
+
+def test_what_is_no_table(tmp_path: Path) -> None:
+    """An experiment file may have any name, too, and a mistake in it must be reported as one."""
+    Image.new("L", (9, 9)).save(tmp_path / "picture", "PNG")
+    (tmp_path / "experiment").write_bytes((experiment_folder() / "mnist-lenet.toml").read_bytes())
+    (tmp_path / "mistyped.cfg").write_text("train.rate = 0,1\ntrain.momentum = 0,9\ntrain.decay = 0,5\n")
+    (tmp_path / "letter").write_text("Dear all,\nhere are the seeds.\nSome, not all, are oats, as you will see\nBye\n")
+    (tmp_path / "empty").touch()
+    assert [path.name for path in tmp_path.iterdir() if is_own_data(path)] == []
+    with pytest.raises(DataError, match="neither a table, a folder"):
+        open_source(tmp_path / "letter")
+
+
+def test_a_census_and_its_test_file(tmp_path: Path) -> None:
+    """The test file has a comment for a first line, and a full stop after each label."""
+    (tmp_path / "adult.data").write_text(census())
+    (tmp_path / "adult.test").write_text("|1x3 Cross validator\n" + census("."))
+    source = open_source(tmp_path / "adult.data")
+    assert (source.classes, source.label, len(source.items)) == (("<=50K", ">50K"), "column 4", 60)
+    assert "taken for the label" in source.odd.lines()[0]
+    assert source.in_columns is not None
+    rows = new_rows(rows_in(tmp_path / "adult.test", Oddities()), source.columns, "adult.test")
+    assert (rows == source.in_columns(source.columns)).all()
+    with pytest.raises(DataError, match=r"several tables, such as adult\.data, adult\.test; give the path of one"):
+        open_source(tmp_path)
+
+
+def test_the_first_row_of_a_table_of_words_is_no_heading(tmp_path: Path) -> None:
+    """As in UCI's mushrooms, whose label is the first column: nothing shows that, so it is asked for."""
+    (tmp_path / "m.data").write_text("".join(f"{'pe'[n % 2]},{'xbs'[n % 3]},{'gu'[n // 20]}\n" for n in range(40)))
+    with pytest.raises(DataError, match=r"which column is the label.*column 1, column 2"):
+        open_source(tmp_path / "m.data")
+    assert len(open_source(tmp_path / "m.data", "1").items) == 40
+
+
+def test_the_only_table_of_an_archive(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "seeds.zip", "w") as archive:
+        archive.writestr("Index", "Index of seeds\n\n02 Dec 1996 105 Index\n08 Mar 1993 4551 seeds.data\n")
+        archive.writestr("seeds.names", "1. Title: seeds\n")
+        archive.writestr("seeds.data", text())
+    assert len(open_source(tmp_path / "seeds.zip").items) == 30
+
+
+def test_a_table_of_pictures_of_any_name(tmp_path: Path) -> None:
+    for number in range(12):
+        Image.new("L", (4, 4)).save(tmp_path / f"{number}.png")
+    (tmp_path / "labels.lst").write_text("".join(f"{number}.png {'ab'[number % 2]}\n" for number in range(12)))
+    assert open_source(tmp_path).classes == open_source(tmp_path / "labels.lst").classes == ("a", "b")
