@@ -174,6 +174,15 @@ class Replica:
         self._offered.pop(exchange_id, None)
         self._given_up.discard(exchange_id)
 
+    def revert_to_common(self) -> None:
+        """Take back the steps since each block was last mixed, and their momentum. A model that has diverged stays."""
+        if not self.is_finite():
+            return
+        np.copyto(self.x, self.mixer.ref)
+        if (momentum := self._optimizer.momentum) is not None:
+            momentum[:] = 0.0
+        self.policy.on_new_state()
+
     # -- Sending the state to joining nodes, and loading one -------------------------------------------
 
     def fragment(self, index: int) -> Fragment | None:

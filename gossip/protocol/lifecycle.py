@@ -7,9 +7,11 @@ fragments this module gets only the inputs that bear on that.
 
 from __future__ import annotations
 
+import math
 import random
 
 from gossip.protocol.connections.links import Links
+from gossip.protocol.ending.being_alone import BeingAlone
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.interface import events as ev
@@ -26,7 +28,8 @@ ADVICE = "a smaller learning rate may help"
 THE_RUN_IS_OVER = "the run is over"  # followed by the reason
 OLD_TICKET = "the owner has banned a member since this node's ticket was made; join again with a new ticket"
 ROLLED_BACK = "the owner has taken the swarm back to an earlier state"
-ALONE_S = 600.0  # that a member with data of its own waits for another one to come back
+OTHERS_LEFT = "the others have left"
+LAST_COMMON = "the saved model is the last one that this node had in common with them"
 RAMP_STEPS = 16  # steps over which a newcomer's learning rate ramps up: Adam's moments do not come with its state
 
 
@@ -62,7 +65,9 @@ class Lifecycle:
         self.resuming = Resuming(progress)
         self.settling = FinalAveraging(membership, exchanges_for(settings.parameters, settings.last_bits))
         self.final_evaluation = FinalEvaluation(membership)
-        self._alone_since: float | None = None
+        self.alone = BeingAlone(settings, membership)
+        self._waits_alone_since: float | None = None  # after training with others
+        self._settles_since = math.inf
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
         self._ramp_steps = 0
@@ -89,8 +94,7 @@ class Lifecycle:
         return min(
             self.joiner.next_deadline(),
             self.resuming.next_deadline(),
-            self.settling.next_deadline(),
-            self.final_evaluation.next_deadline(),
+            (self.final_evaluation if self.final_evaluation.has_begun else self.settling).next_deadline(),
         )
 
     # -- Choice of the state to train from -----------------------------------------------------------
@@ -182,23 +186,10 @@ class Lifecycle:
             return effects + self._settle(now)
         return effects + self._train_or_pause(now)
 
-    @property
-    def _is_alone(self) -> bool:
-        """Would training now only teach the common model to forget what the others' own data have taught it?"""
-        if not self._settings.holds_out_own or (members := self._membership.members).living:
-            return False
-        return not any(members[key].status.wants_end for key in members.enders)  # else the run is over
-
-    def _seek_peers(self, now: float) -> list[ev.Effect]:
-        """Where members have data of their own: say that this one waits, and leave if nobody comes back."""
-        if not self._is_alone:
-            self._alone_since = None
-        elif self._alone_since is None:
-            self._alone_since = now
-            return [ev.Emit("alone", {"has_trained": self._has_trained})]
-        elif self._has_trained and now > self._alone_since + ALONE_S:
-            return self.finish("the others have left", now)
-        return []
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long, until now."""
+        self._progress.on_stall(seconds)
+        self.alone.on_stall(seconds)
 
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """All nodes that were started together with this one hold a state."""
@@ -207,6 +198,7 @@ class Lifecycle:
 
     def on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
         before, self.done = self.done, event
+        self.alone.on_steps(event)
         steps = max(1, event.steps - before.steps)
         self._progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
         if self.phase != Phase.TRAINING:
@@ -238,12 +230,24 @@ class Lifecycle:
         members had a quarter too many steps where the second one came in its last seconds. Our own trainer goes on: one
         that paused then came too late for the final averaging.
         """
-        has_to_wait = self._commands.is_paused or self._waits_for_others or self._is_alone
+        if self.alone.have_others_ended:
+            self._progress.follow_others(now)
+            return self._settle(now)
+        if self.alone.must_wait:
+            return self._wait_alone(now) if self.phase == Phase.TRAINING else []
+        has_to_wait = self._commands.is_paused or self._waits_for_others
         if has_to_wait or (self._settings.has_own_optimizer and self._progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
 
+    def _wait_alone(self, now: float) -> list[ev.Effect]:
+        self._waits_alone_since = now
+        return self._pause(now) + self.alone.keep_common_model()
+
     def _train(self, now: float) -> list[ev.Effect]:
+        if self._waits_alone_since is not None:
+            self._progress.on_missed(now - self._waits_alone_since)
+            self._waits_alone_since = None
         self._progress.resume(now)
         self._enter(Phase.TRAINING)
         progress = self._progress.fraction
@@ -271,9 +275,11 @@ class Lifecycle:
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects: list[ev.Effect] = []
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
-            effects += self._seek_peers(now)
-        if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
+        if self.phase == Phase.PAUSED:
+            effects += self.alone.on_tick(now, self._has_trained)
+            if self._has_trained and self.alone.has_waited_enough(now):
+                return effects + self.finish(OTHERS_LEFT + f"; {LAST_COMMON}" * self.alone.guards_model, now)
         effects += self._choose_source(now)
         hopeless = self.joiner.why_hopeless(self._progress, now, self._commands.is_stopped)
         is_back = self._settings.resumed and not self.has_state
@@ -283,6 +289,9 @@ class Lifecycle:
 
     def on_settled(self, now: float) -> list[ev.Effect]:
         """The final averaging is complete. Where nodes hold out samples of their own, they test its model first."""
+        if self.alone.guards_model and self.alone.averaged_at < self._settles_since:
+            why = f"{self._why_over()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
+            return self.alone.keep_common_model() + self.finish(why, now)
         if self._settings.holds_out_own and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
@@ -294,7 +303,7 @@ class Lifecycle:
 
     def finish(self, reason: str, now: float) -> list[ev.Effect]:
         """Leave the swarm, in whatever phase."""
-        effects: list[ev.Effect] = [ev.StopTraining()] if self.phase == Phase.TRAINING else []
+        effects = [ev.StopTraining(), *self.alone.on_leaving(now)] if self.phase == Phase.TRAINING else []
         self._progress.stop(now)
         self._enter(Phase.DONE)
         effects += self._membership.leave(self._links.up)
@@ -320,6 +329,7 @@ class Lifecycle:
     def _settle(self, now: float) -> list[ev.Effect]:
         self._progress.stop(now)
         self._enter(Phase.SETTLING)
+        self._settles_since = now
         self.settling.begin(now, self.done.step_s)
         note = ev.Emit("settling", {"step": self.done.steps, "samples": self.done.samples, "why": self._why_over()})
         return [ev.StopTraining(), note, *self._membership.tell_now(self._links.up)]

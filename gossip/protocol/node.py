@@ -46,6 +46,10 @@ from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.protocol.run_state.vouching import Vouching
 from gossip.protocol.settings import NodeSettings
 
+# A tick is due at least once a second. After so long without any input the process has stood still: it was stopped, its
+# container paused, or its machine suspended.
+STALL_S = 3.0
+
 
 class Node:
     """All parts of one node, and the way of each input through them."""
@@ -54,6 +58,7 @@ class Node:
         self.settings = settings
         self._rng = rng
         self.handled = 0  # inputs so far
+        self._handled_at = math.inf
         self.membership = Membership(settings.key, settings.address, rng, settings.incarnation)
         if settings.has_own_optimizer and settings.has_second_moments:
             self.membership.set_status(has_second_moments=True)
@@ -144,6 +149,9 @@ class Node:
         if self.life.phase == Phase.DONE:
             return []
         self.handled += 1
+        if now - self._handled_at > STALL_S:
+            self.life.on_stall(now - self._handled_at)
+        self._handled_at = now
         kind = type(event)
         if kind in PACED:
             self.pacing.on_input(event, now)
@@ -393,6 +401,8 @@ class Node:
         self.credit.on_answered(event.peer, event.blocks)
         if event.failed < event.blocks:
             self.life.settling.on_averaged(event.peer, now, has_answered=True)
+            if self.membership.is_alive(event.peer):  # else the offer has waited for us since before the peer left
+                self.life.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
             self.rate_scale.on_answered(event.share, event.distance)
         return self.exchanges.on_answer_ready(
@@ -411,6 +421,8 @@ class Node:
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
         if event.distance > 0.0:  # else the peer has refused to move
             self.rate_scale.on_mixed()
+        if event.failed < event.blocks:
+            self.life.alone.on_averaged(now)
         peer = self.exchanges.peer_of(event.exchange_id)
         if peer is not None and self.phase == Phase.SETTLING and share == 1.0:
             if event.failed < event.blocks:

@@ -94,6 +94,7 @@ class EffectStages:
             ev.LoadFragment: self._load_fragment,
             ev.TakeFragments: lambda e: [self._on_trainer(self._take_fragments)],
             ev.DropFragments: lambda e: [self._on_trainer(lambda: replica.end_loading(is_whole=False))],
+            ev.RevertToCommon: lambda e: [self._on_trainer(replica.revert_to_common)],
             ev.CompareDonors: lambda e: [Stage(Where.TRAINER, lambda _: trainer.compare_donors(e.donors))],
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
             ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],

@@ -325,7 +325,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{'split among the members' if e.get('are_divided') else 'of its own'}"
     ),
     "alone": lambda e: (
-        "nobody else is here any more: training waits, and the model stays as it is"
+        "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
         if e.get("has_trained")
         else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
     ),

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.protocol.connections.links import Links
+from gossip.protocol.ending.being_alone import ALONE_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import (
     Command,
@@ -22,7 +23,7 @@ from gossip.protocol.interface.messages import (
     Status,
     Update,
 )
-from gossip.protocol.lifecycle import ALONE_S, Lifecycle
+from gossip.protocol.lifecycle import Lifecycle
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming

@@ -23,7 +23,7 @@ class FinalEvaluation:
         self.has_begun = False
 
     def begin(self, now: float) -> None:
-        self.has_begun, self._until, self._ask_at = True, now + WAIT_S, now
+        self.has_begun, self._until, self._ask_at = True, now + WAIT_S, now + ASK_EVERY_S
 
     def next_deadline(self) -> float:
         return self._ask_at

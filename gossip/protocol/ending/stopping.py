@@ -20,6 +20,7 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.member import TRAINED, Member, is_trained
 from gossip.protocol.members.membership import Membership
 
+FOLLOWED = "most members have ended the run"
 VOTE_S = 60.0  # how long a vote counts that a member told us itself; over a link it is renewed at least every 16 s
 PROGRESS_MIN = 0.001  # the smallest gain of accuracy that is progress: one of the thousand samples of an evaluation
 
@@ -61,13 +62,13 @@ class Stopping:
         members = list(self._membership.members.values())
         # An accuracy goes up and down. Once a member has ended on the strength of our vote it is too late to take that
         # back: we would train on alone.
-        wish = self._wish or (self._last_wish if any(map(_has_ended, members)) else "")
+        wish = self._wish or (self._last_wish if any(map(has_ended, members)) else "")
         own = [bool(wish)] if votes_itself else []
         told = [vote for member in members if (vote := _vote(member)) is not None]
         said = [vote for member in members if (vote := _first_hand_vote(member, now)) is not None]
         if not (_is_majority(own + told) and _is_majority(own + said)):
             return ""
-        return wish or "most members have ended the run"
+        return wish or FOLLOWED
 
     def notes(self) -> dict[str, Any]:
         return {"best": self._best, "looks_since": self._evaluations_since}
@@ -80,10 +81,10 @@ def _vote(member: Member) -> bool | None:
     """Returns a member's vote, from any source; None for a member without one."""
     if is_trained(member):
         return member.status.wants_end or member.status.phase == Phase.SETTLING
-    return True if _has_ended(member) else None
+    return True if has_ended(member) else None
 
 
-def _has_ended(member: Member) -> bool:
+def has_ended(member: Member) -> bool:
     """Is a member in the final averaging, or has it left after that?"""
     if is_trained(member):
         return member.status.phase == Phase.SETTLING

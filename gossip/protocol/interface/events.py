@@ -392,6 +392,11 @@ class DropFragments:
 
 
 @dataclass(frozen=True, slots=True)
+class RevertToCommon:
+    """Set each block of our model back to what it was after its last exchange."""
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluate:
     """Evaluate our own model. full: on all held-out samples, not only a part. Answered by Evaluated."""
 
@@ -447,5 +452,5 @@ Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
     | SetLearningRate | SetRateScale | SetNonIid | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
-    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect
+    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon
 )  # fmt: skip

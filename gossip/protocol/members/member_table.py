@@ -66,6 +66,11 @@ class MemberTable(dict[bytes, Member]):
         self._add_to_indices(member)
         self.changed[member.key] = None
 
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long, and the others perhaps too: their statuses are no older for that."""
+        for member in self.values():
+            member.heard_at += seconds
+
     def _mark_changed(self, member: Member) -> None:
         self.changed[member.key] = None
         if member.status.wants_end or member.status.phase in ENDING:

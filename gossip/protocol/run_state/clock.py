@@ -5,6 +5,8 @@ members that died or left remain. Late news only makes the sum late. Only finish
 from moving it. What others claim is believed as far as it is possible (contributions.py). And a clock that deviates
 from the median of the others' clocks is drawn towards it: it runs at most twice and at least half as fast as the swarm
 trains, and never back. It is left alone where one step per member explains the difference: steps may take a minute.
+
+Time in which this process stood still, or waited alone, counts only as far as the others say that they trained in it.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class SwarmClock:
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
+        self._missed_s = 0.0  # in which others may have trained without us: the run time may jump by so much
         self._at = 0.0
 
     @property
@@ -183,6 +186,19 @@ class SwarmClock:
         self._speed.restart(self._speed.samples, now)
         self._is_stepping, self._paused_at, self._resumed_at = True, None, now
 
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long, until now. Call it before anything else learns of the time."""
+        self._at += seconds
+        self._speed.on_stall(seconds)
+        self._others.on_stall(seconds)
+        self._membership.members.on_stall(seconds)
+        if self._paused_at is None:
+            self.on_missed(seconds)
+
+    def on_missed(self, seconds: float) -> None:
+        """Others may have trained for so long while our run time stood still."""
+        self._missed_s += seconds
+
     def advance(self, now: float, at_once: bool = False) -> bool:
         """Recounts if it is time to, or `at_once`. Returns whether it did."""
         elapsed_s = now - self._at
@@ -263,8 +279,8 @@ class SwarmClock:
         """Returns the lower median of first-hand run times. If few, the upper quartile of all: relayed ones are low."""
         first_hand = [member for member in members if member.is_first_hand]
         if len(first_hand) >= MAJORITY:
-            return lower_median(member.status.run_s + now - member.heard_at for member in first_hand)
-        told = sorted(member.status.run_s + now - member.heard_at for member in members)
+            return lower_median(_run_s_now(member, now) for member in first_hand)
+        told = sorted(_run_s_now(member, now) for member in members)
         return told[3 * (len(told) - 1) // 4]
 
     def _advance_run(self, trained: list[Member], elapsed_s: float, now: float) -> None:
@@ -272,11 +288,10 @@ class SwarmClock:
         if self._paused_at is not None:
             return
         here = self._run_s + elapsed_s
-        read = [
-            member.status.run_s + now - member.heard_at
-            for member in trained
-            if member.is_first_hand and member.heard_at > self._resumed_at
-        ]
+        read = [_run_s_now(m, now) for m in trained if m.is_first_hand and m.heard_at > self._resumed_at]
+        if self._missed_s and (behind_s := lower_median(read) - here) > RUN_DEAD_BAND_S:
+            jump_s = min(behind_s, self._missed_s)
+            here, self._missed_s = here + jump_s, self._missed_s - jump_s
         correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S, elapsed_s)
         self._run_s = max(self._run_s, here + correction)
 
@@ -303,6 +318,11 @@ def _reading(member: Member) -> int:
     """Returns what the member's clock read: 1 from one without samples means none, see `status_fields`."""
     status = member.status
     return 0 if status.swarm_samples == 1 and status.samples == 0 else status.swarm_samples
+
+
+def _run_s_now(member: Member, now: float) -> float:
+    """Returns the member's run time as it should be now: that of a paused one stands still."""
+    return member.status.run_s + (0.0 if member.status.phase == Phase.PAUSED else now - member.heard_at)
 
 
 def _correction_to(here: float, median: float, band: float, progress: float) -> float:

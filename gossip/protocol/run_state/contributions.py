@@ -100,6 +100,12 @@ class Contributions:
         elif is_stepping:
             self._unjudged_s += elapsed_s
 
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long. What others say of that time is believed, but nothing is assumed."""
+        self._ordinary += seconds * self.ordinary_per_s
+        for entry in self._entries.values():
+            entry.at += seconds
+
     def count(self, elapsed_s: float, now: float) -> None:
         """Updates the sums over all members. Those that are not counted anew go on at their last speed."""
         members, entries = self._membership.members, self._entries

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossip.protocol.ending.stopping import Stopping
+from gossip.protocol.ending.stopping import FOLLOWED, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
@@ -38,6 +38,7 @@ class RunProgress:
         self._evaluations = 0
         self._end = ""
         self._has_stopped = False
+        self._follows_others = False
 
     @property
     def samples(self) -> int:
@@ -132,6 +133,19 @@ class RunProgress:
         if self._clock.advance(now, at_once):
             self._judge(now)
 
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long, until now: that is no run time, unless others have trained in it."""
+        self._clock.on_stall(seconds)
+
+    def on_missed(self, seconds: float) -> None:
+        """We have waited alone for so long. Others, cut off from us, may have trained."""
+        self._clock.on_missed(seconds)
+
+    def follow_others(self, now: float) -> None:
+        """The others have ended the run, and we cannot go on without them: it is over, even without a majority."""
+        self._follows_others = True
+        self._judge(now)
+
     def stop(self, now: float) -> None:
         """This node trains no more: the run is over, or the node leaves."""
         self._clock.stop()
@@ -184,7 +198,9 @@ class RunProgress:
 
     def _judge(self, now: float) -> None:
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
-        if self._clock.is_provisional and not self._have_others_ended():
+        if self._follows_others:
+            self._end = self._end or FOLLOWED
+        elif self._clock.is_provisional and not self._have_others_ended():
             self._end = ""
         elif not self._end or not self._clock.has_begun:
             if self._clock.has_reached(self.samples_total):

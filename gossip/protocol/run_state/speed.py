@@ -33,6 +33,11 @@ class Speed:
         if not self._reports or now - self._reports[-1][0] >= SPEED_OVER_S / 10:
             self._reports.append((now, samples))
 
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long: the trainer was no slower for that."""
+        self._at += seconds
+        self._reports = deque((at + seconds, samples) for at, samples in self._reports)
+
     @property
     def is_measured(self) -> bool:
         return self._has_counted  # still true after a pause: `guess` is then the speed measured before it

@@ -1,0 +1,89 @@
+"""Keeps a member that is left alone from overwriting the common model with one of its own data.
+
+With non-IID data a few hundred steps without exchanges make a model forget the others' classes. So such a member trains
+only in company. It notices a crash seconds late, and then takes back the steps that it has made since its last
+exchanges. With IID data, and in a user's own loop, which owns its model, a member trains on.
+"""
+
+from __future__ import annotations
+
+import math
+
+from gossip.protocol.ending.stopping import has_ended
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import Phase
+from gossip.protocol.members.membership import Membership
+from gossip.protocol.settings import NodeSettings
+
+ALONE_S = 600.0  # that a member waits for another one to come back
+LAUNCHED_ALONE_S = 30.0  # the same for nodes that one launcher has started: somebody waits for its result
+ENDED_WITHIN_S = 60.0  # a member that ended its run longer before our last exchange has not ended everybody's
+CUT_OFF_S = 1.0  # a member that leaves after so long without an exchange may have been alone without knowing it
+
+
+class BeingAlone:
+    """Whether this member has to wait for others, and for how long it has."""
+
+    def __init__(self, settings: NodeSettings, membership: Membership) -> None:
+        self._members = membership.members
+        self._has_own_data = settings.holds_out_own
+        self._owns_model = not settings.has_own_optimizer
+        self._patience_s = LAUNCHED_ALONE_S if settings.waits_for_others and not self._has_own_data else ALONE_S
+        self._is_non_iid = False
+        # Does our model hold what others have taught it? A node with a shard may have been started to train by itself,
+        # so only exchanges count for it.
+        has_past = bool(settings.seeds) or (settings.resumed is not None and settings.resumed.steps > 0)
+        self._is_common = self._has_own_data and has_past
+        self.averaged_at = -math.inf  # the last exchange that changed our model
+        self._since: float | None = None  # when the last other member left or died
+
+    @property
+    def guards_model(self) -> bool:
+        """Is there a common model that our own steps would spoil?"""
+        return self._is_common and self._owns_model and (self._has_own_data or self._is_non_iid)
+
+    @property
+    def must_wait(self) -> bool:
+        """Is nobody there to train with? A member that is paused will train as soon as it hears of us."""
+        if not self.guards_model:
+            return self._has_own_data and not self._members.living
+        return not any(member.status.phase in (Phase.TRAINING, Phase.PAUSED) for member in self._members.alive())
+
+    @property
+    def have_others_ended(self) -> bool:
+        """Have those that we could train with ended the run? Then it is over, whatever our own clock says."""
+        ended = (member for key in self._members.enders if has_ended(member := self._members[key]))
+        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self.must_wait
+
+    def on_steps(self, done: ev.StepsDone) -> None:
+        if not self.must_wait:  # without exchanges the trainer cannot tell
+            self._is_non_iid = done.is_non_iid
+
+    def on_averaged(self, now: float) -> None:
+        """An exchange has changed our model."""
+        self._is_common, self.averaged_at = True, now
+
+    def on_stall(self, seconds: float) -> None:
+        """This process stood still for so long: nobody could come back meanwhile."""
+        if self._since is not None:
+            self._since += seconds
+
+    def on_tick(self, now: float, has_trained: bool) -> list[ev.Effect]:
+        """Says once that this member waits."""
+        if self._members.living or not self.must_wait:
+            self._since = None
+        elif self._since is None:
+            self._since = now
+            return [ev.Emit("alone", {"has_trained": has_trained or self.guards_model})]
+        return []
+
+    def has_waited_enough(self, now: float) -> bool:
+        return self._since is not None and now > self._since + self._patience_s
+
+    def keep_common_model(self) -> list[ev.Effect]:
+        """Takes back our steps since the last exchanges. Training must have stopped."""
+        return [ev.RevertToCommon()] if self.guards_model else []
+
+    def on_leaving(self, now: float) -> list[ev.Effect]:
+        """This member leaves while it trains: what it saves is the common model."""
+        return self.keep_common_model() if now > self.averaged_at + CUT_OFF_S else []

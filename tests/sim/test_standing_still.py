@@ -1,0 +1,96 @@
+"""Processes that stand still, and members that are left alone: what counts as run time, and who trains on."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip.protocol.ending.being_alone import ALONE_S
+from gossip.protocol.interface.messages import Phase
+from gossip.sim.machine import IdleWorkers, Machine, Timing
+from gossip.sim.network import NetworkModel
+from gossip.sim.swarm import SimSwarm, SwarmSettings
+
+PACE = Timing(step_s=0.05)
+
+
+class Stoppable(IdleWorkers):
+    """A trainer that stands still together with its node, as the thread of a stopped process does."""
+
+    def __init__(self, swarm: SimSwarm, machine: Machine) -> None:
+        super().__init__(swarm.world, machine, swarm.settings.every_steps, swarm.settings.batch)
+        self._is_stopped = lambda: swarm.nodes[machine.name].paused
+
+    def _end_period(self, generation: int, steps: int, batch: int, step_s: float) -> None:
+        if self._is_stopped():
+            self._world.after(steps * step_s, self._end_period, generation, steps, batch, step_s)
+        else:
+            super()._end_period(generation, steps, batch, step_s)
+
+
+def begun(names: str, **settings: float) -> SimSwarm:
+    """The swarm after 10 s of training."""
+    swarm = SimSwarm(1, SwarmSettings(**settings), NetworkModel(delay_s=0.01))  # type: ignore[arg-type]
+    for name in names:
+        swarm.add(name, () if name == "a" else ("a",), PACE, lambda machine: Stoppable(swarm, machine))
+    swarm.run(10)
+    return swarm
+
+
+def trained_s(swarm: SimSwarm, name: str) -> float:
+    return swarm.nodes[name].node.life.done.steps * PACE.step_s
+
+
+@pytest.mark.parametrize("frozen", ["a", "b"], ids=["the founder", "a joiner"])
+def test_two_with_their_own_data_train_the_whole_time_although_one_stood_still(frozen: str) -> None:
+    swarm = begun("ab", time_s=40.0, holds_out_own=True)
+    swarm.pause(frozen, 100.0)
+    assert swarm.run(200, lambda: not swarm.alive())
+    assert 33 < trained_s(swarm, frozen) <= 41
+    ended = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
+    assert len(ended) == 2 and max(ended) - min(ended) < 1.0
+
+
+@pytest.mark.parametrize("limit", [{"time_s": 30.0}, {"samples_total": 3 * 30 * 640}], ids=["time", "samples"])
+def test_a_swarm_that_stood_still_as_a_whole_goes_on_where_it_was(limit: dict[str, float]) -> None:
+    """Ctrl-Z in the terminal of `gossip train`. Nobody may assume that the others have trained meanwhile."""
+    swarm = begun("abc", **limit)
+    for name in "abc":
+        swarm.pause(name, 100.0)
+    swarm.run(101)
+    assert [node.node.progress.fraction for node in swarm.alive()] == pytest.approx([11 / 30] * 3, abs=0.04)
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_time_in_which_others_trained_counts_for_a_member_that_stood_still(names: str) -> None:
+    """It has the others' learning rate at once, and does not hold back their clocks."""
+    swarm = begun(names, time_s=200.0)
+    swarm.pause("b", 60.0)
+    swarm.run(70)
+    assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([80.0] * len(names), abs=1.5)
+
+
+def test_a_member_that_waited_alone_takes_over_the_time_of_those_that_trained_on() -> None:
+    swarm = begun("abc", time_s=200.0, holds_out_own=True)
+    swarm.cut(("a",), ("b", "c"))
+    swarm.run(60)
+    assert swarm.nodes["a"].node.phase == Phase.PAUSED
+    swarm.network.heal()
+    swarm.run(15)
+    assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([85.0] * 3, abs=1.5)
+
+
+def test_a_member_with_its_own_data_ends_when_the_only_other_one_does() -> None:
+    """One of two is no majority. Here the other one's clock is far ahead, as that of version 0.3.0 after a stop."""
+    swarm = begun("ab", time_s=100.0, holds_out_own=True)
+    swarm.nodes["b"].node.progress.samples_total = 1
+    assert swarm.run(15, lambda: not swarm.alive())
+    assert trained_s(swarm, "a") < 12
+
+
+def test_a_member_that_missed_the_end_says_which_model_it_has() -> None:
+    swarm = begun("abc", time_s=20.0, holds_out_own=True)
+    swarm.pause("c", 60.0)
+    assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())
+    assert "the last one that this node had in common" in swarm.nodes["c"].said("leaving")[0]["why"]
+    assert "in common" not in swarm.nodes["a"].said("leaving")[0]["why"]
+    assert not swarm.nodes["c"].node.membership.status.has_last_scores, "the others' counts are of another model"
