@@ -74,7 +74,8 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
     from gossip.errors import DataError, cause
     from gossip.observe import strict_json
     from gossip.spec.experiment import name_of
-    from gossip.ui.contact_sheet import contact_sheet, few_of_each
+    from gossip.ui.console import printable
+    from gossip.ui.contact_sheet import contact_sheet, few_of_each, legible
 
     found = prepared(source, label)
     recipe = found.recipe
@@ -102,8 +103,11 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
             images, labels = few_of_each(chunks, len(recipe.classes))
         except OSError as error:
             raise DataError(f"{found.folder}: a chunk cannot be read ({cause(error)}); prepare it again") from error
-        contact_sheet(images, labels, recipe.classes, counts=manifest.counts["train"]).save(picture)
+        names, legend = legible(recipe.classes)
+        contact_sheet(images, labels, names, counts=manifest.counts["train"]).save(picture)
         click.echo(f"picture  {picture}")
+        if legend:
+            click.echo(f"  {printable(legend)}")
     if as_json:
         result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": found.odd, "picture": picture}
         click.echo(strict_json(result))

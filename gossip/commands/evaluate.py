@@ -21,7 +21,7 @@ from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.spec.members_data import Own, in_form
 from gossip.ui.console import printable
-from gossip.ui.contact_sheet import captioned
+from gossip.ui.contact_sheet import captioned, legible
 
 # Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
 # above the second dark on light.
@@ -216,8 +216,11 @@ def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
 def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], dataset: Dataset) -> None:
     """Draw the surest mistakes, with what they are and what the model takes them for. Raises SpecError."""
     shown = mistakes[:PICTURES_SHOWN]
+    names, legend = legible(classes)
+    if legend:
+        print(printable(legend))
     captions = [
-        (classes[each.label], f"taken for {classes[each.answer]}", f"{each.probability:.1%} sure", each.title)
+        (names[each.label], f"taken for {names[each.answer]}", f"{each.probability:.1%} sure", each.title)
         for each in shown
     ]
     try:

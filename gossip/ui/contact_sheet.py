@@ -6,7 +6,9 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
+
+from gossip.ui.fonts import Writer
 
 COLUMNS = 12
 TILE = 64  # pixels, at least
@@ -15,6 +17,7 @@ PAPER, INK = "white", "#222222"
 ROWS_MAX = 200
 CAPTIONED_COLUMNS, CAPTIONED_TILE = 6, 150  # pixels, so that a caption has room
 LINE = 17  # pixels from one line of a caption to the next
+NAME_SIZE, CAPTION_SIZE = 16, 13  # pixels, of the letters
 
 
 def few_of_each(
@@ -34,6 +37,18 @@ def few_of_each(
     return np.concatenate(images), np.concatenate(labels)
 
 
+def legible(classes: Sequence[str], writer: Writer | None = None) -> tuple[list[str], str]:
+    """(what a sheet calls the classes, a line for the terminal that explains it, or "").
+
+    A name for whose letters this machine has no font gets a number before it.
+    """
+    writer = writer or Writer(NAME_SIZE)
+    numbers = {name: f"#{number}" for number, name in enumerate(classes, 1) if not writer.can_write(name)}
+    told = ", ".join(f"{number} is {name}" for name, number in [*numbers.items()][:ROWS_MAX])
+    advice = "this machine has no font for some letters (the Noto fonts have most scripts), so in the picture"
+    return [f"{numbers[name]} {name}" if name in numbers else name for name in classes], told and f"{advice} {told}"
+
+
 def contact_sheet(
     images: NDArray[np.uint8],
     labels: NDArray[np.uint16],
@@ -45,15 +60,15 @@ def contact_sheet(
     counts = counts or np.bincount(labels, minlength=len(classes)).tolist()
     scale = max(1, -(-TILE // max(images.shape[1:3])))
     height, width = images.shape[1] * scale, images.shape[2] * scale
-    font = ImageFont.load_default(size=16)
+    writer = Writer(NAME_SIZE)
     names = [f"{name[:40]} ({count:,})" for name, count in zip(classes[:ROWS_MAX], counts, strict=False)]
-    text = max(int(font.getlength(name)) for name in names) + MARGIN
+    text = max(int(writer.width(name)) for name in names) + MARGIN
     size = (MARGIN + text + columns * (width + GAP) + MARGIN, MARGIN + len(names) * (height + GAP) + MARGIN)
     sheet = Image.new("RGB", size, PAPER)
     pen = ImageDraw.Draw(sheet)
     for row, name in enumerate(names):
         top = MARGIN + row * (height + GAP)
-        pen.text((MARGIN, top + height // 2), name, fill=INK, font=font, anchor="lm")
+        writer.write(pen, MARGIN, top + height // 2 + NAME_SIZE // 3, name, INK)
         for column, number in enumerate(np.flatnonzero(labels == row)[:columns]):
             tile = Image.fromarray(images[number].squeeze(-1) if images.shape[3] == 1 else images[number])
             place = MARGIN + text + column * (width + GAP), top
@@ -68,7 +83,7 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
     rows = -(-len(images) // columns)
     step_x, step_y = side + 2 * GAP + MARGIN, side + lines * LINE + 2 * MARGIN
     sheet = Image.new("RGB", (MARGIN + columns * step_x, MARGIN + max(1, rows) * step_y), PAPER)
-    pen, font = ImageDraw.Draw(sheet), ImageFont.load_default(size=13)
+    pen, writer = ImageDraw.Draw(sheet), Writer(CAPTION_SIZE)
     for number, (image, caption) in enumerate(zip(images, captions, strict=True)):
         left, top = MARGIN + number % columns * step_x, MARGIN + number // columns * step_y
         scale = side / max(image.shape[:2])
@@ -76,15 +91,16 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
         tile = Image.fromarray(image.squeeze(-1) if image.shape[2] == 1 else image)
         sheet.paste(tile.resize(size, Image.Resampling.NEAREST), (left, top))
         for line, text in enumerate(caption):
-            pen.text((left, top + side + GAP + line * LINE), _fitting(text, font, step_x - GAP), fill=INK, font=font)
+            baseline = top + side + GAP + CAPTION_SIZE + line * LINE
+            writer.write(pen, left, baseline, _fitting(text, writer, step_x - GAP), INK)
     return sheet
 
 
-def _fitting(text: str, font: ImageFont.FreeTypeFont | ImageFont.ImageFont, width: int) -> str:
+def _fitting(text: str, writer: Writer, width: int) -> str:
     """A text's end, if there is no room for all of it: the end of a path tells more than its begin."""
     text = " ".join(text.split())[-200:]
     shown = text
-    while font.getlength(shown) > width:
+    while writer.width(shown) > width:
         text = text[1:]
         shown = f"...{text}"
     return shown

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import numpy as np
+import pytest
 
-from gossip.ui.contact_sheet import captioned, few_of_each
+from gossip.ui.contact_sheet import captioned, contact_sheet, few_of_each, legible
+from gossip.ui.fonts import Writer
 
 
 def test_no_more_is_read_than_is_shown() -> None:
@@ -31,3 +34,26 @@ def test_captions_fit_below_their_pictures() -> None:
     ink = (sheet < 128).all(axis=2)
     assert not ink[:, -4:].any() and not ink[-4:].any(), "nothing is cut off"
     assert captioned(black[:0], []).width
+
+
+@pytest.mark.parametrize("names", ["éüñ", "яжю", "猫犬鳥", "किखग"])
+def test_names_of_any_script_can_be_told_apart(names: str) -> None:
+    """By their letters where this machine has a font for them, and else by their numbers."""
+    black = np.zeros((1, 8, 8, 1), np.uint8)
+    shown, _ = legible([*names])
+    assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in shown}) == len(names)
+    assert len({captioned(black, [[name]]).tobytes() for name in shown}) == len(names)
+
+
+def test_an_installed_font_is_used() -> None:
+    if not any(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")):
+        pytest.skip("needs the font DejaVu Sans")
+    assert legible(["Küken", "кошка", "γάτα"]) == (["Küken", "кошка", "γάτα"], "")
+    dejavu = Writer(16, [str(next(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")).parent)])
+    assert not dejavu.can_write("\u094d"), "a mark of Devanagari, whose empty box has no width"
+
+
+def test_without_a_font_the_terminal_says_which_class_is_which(tmp_path: Path) -> None:
+    (tmp_path / "damaged.ttf").write_bytes(b"no font")
+    shown, legend = legible(["cat", "猫", "犬"], Writer(16, [str(tmp_path)]))
+    assert shown == ["cat", "#2 猫", "#3 犬"] and legend.endswith(" #2 is 猫, #3 is 犬")

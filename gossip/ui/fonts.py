@@ -1,0 +1,114 @@
+"""Writes text of any script into pictures, with the fonts that this machine has.
+
+Pillow's own font has little more than ASCII, and draws the same empty box for every other letter.
+"""
+
+from __future__ import annotations
+
+import os
+import unicodedata
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+
+from PIL import ImageDraw, ImageFont, features
+
+Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
+
+FOLDERS = (
+    "/usr/share/fonts", "/usr/local/share/fonts", "~/.local/share/fonts", "~/.fonts",
+    "/System/Library/Fonts", "/Library/Fonts", "~/Library/Fonts",
+)  # fmt: skip
+FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular")  # each has many scripts
+STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
+NEVER = "lastresort"  # macOS's font of boxes
+NO_LETTER = "\U0010ffff"  # drawn as a font draws what it does not have
+UNKNOWN = "?"
+
+
+class Writer:
+    """Measures and draws lines of text. size: in pixels. folders: of font files, searched only beyond ASCII."""
+
+    def __init__(self, size: int, folders: Sequence[str] = FOLDERS) -> None:
+        self._size, self._folders = size, folders
+        self._own = ImageFont.load_default(size=size)
+        self._fonts: dict[Path, ImageFont.FreeTypeFont | None] = {}
+        self._has: dict[tuple[Path, str], bool] = {}
+        self._file_of: dict[str, Path | None] = {}  # by letter
+
+    def can_write(self, text: str) -> bool:
+        """Whether there is a font for each letter. Others are drawn as question marks."""
+        return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
+
+    def width(self, text: str) -> float:
+        """In pixels."""
+        return sum(font.getlength(run) for run, font in self._runs(text))
+
+    def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
+        for run, font in self._runs(text):
+            pen.text((left, baseline), run, fill=colour, font=font, anchor="ls")
+            left += font.getlength(run)
+
+    def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
+        """The text in pieces of one font each. A font is kept while it has the letters, so that words look even."""
+        text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
+        file, run = next((self._file(letter) for letter in text if not letter.isascii()), None), ""
+        for letter in text:
+            if not (self._is_in(file, letter) if file else letter.isascii()):
+                yield run, (file and self._font(file)) or self._own
+                file, run = None if letter.isascii() else self._file(letter), ""
+            run += letter
+        yield run, (file and self._font(file)) or self._own
+
+    def _file(self, letter: str) -> Path | None:
+        if letter not in self._file_of:
+            # Without libraqm, Pillow would write Arabic and Hebrew from left to right.
+            is_possible = unicodedata.bidirectional(letter) not in ("R", "AL") or features.check("raqm")
+            files = self._files if is_possible else []
+            self._file_of[letter] = next((file for file in files if self._is_in(file, letter)), None)
+        return self._file_of[letter]
+
+    def _is_in(self, file: Path, letter: str) -> bool:
+        if (file, letter) not in self._has:
+            font = self._font(file)
+            try:
+                self._has[file, letter] = font is not None and (letter == " " or _has_glyph(font, letter))
+            except OSError:  # a damaged font
+                self._has[file, letter] = False
+        return self._has[file, letter]
+
+    def _font(self, file: Path) -> ImageFont.FreeTypeFont | None:
+        if file not in self._fonts:
+            try:
+                self._fonts[file] = ImageFont.truetype(file, self._size)
+            except OSError:  # damaged, or of bitmaps in other sizes, as emoji are
+                self._fonts[file] = None
+        return self._fonts[file]
+
+    @cached_property
+    def _files(self) -> list[Path]:
+        def rank(file: Path) -> tuple[bool, bool, str]:
+            name = file.name.lower()
+            return not name.startswith(FIRST), any(style in name for style in STYLES), name
+
+        found = (
+            Path(place, name)
+            for folder in self._folders
+            for place, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
+            for name in names
+            if name.lower().endswith((".ttf", ".otf", ".ttc")) and NEVER not in name.lower()
+        )
+        return sorted(found, key=rank)
+
+
+def _cleaned(text: str) -> str:
+    """On one line, without characters that are not drawn."""
+    text = unicodedata.normalize("NFC", " ".join(text.split()))
+    return "".join(letter for letter in text if unicodedata.category(letter) not in ("Cc", "Cf"))
+
+
+def _has_glyph(font: ImageFont.FreeTypeFont, letter: str) -> bool:
+    """Without shaping, which would move a missing accent's box or put a dotted circle below it."""
+    plain = font.font_variant(layout_engine=ImageFont.Layout.BASIC)
+    own, missing = plain.getmask(letter), plain.getmask(NO_LETTER)
+    return (own.size, bytes(own)) != (missing.size, bytes(missing))
