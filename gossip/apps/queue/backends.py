@@ -90,7 +90,9 @@ class Slurm(Here):
     name, slots, is_here, keeps_limits = "slurm", SLURM_MAX, False, True
 
     def words(self, job: Job) -> list[str]:
-        words = [*SYSTEMS["slurm"].run, f"--job-name={_slurm_name(job)}", f"--cpus-per-task={job.cores}"]
+        # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.
+        words = [*SYSTEMS["slurm"].run, "--nodes=1", "--ntasks=1", f"--cpus-per-task={job.cores}"]
+        words.append(f"--job-name={_slurm_name(job)}")
         if job.memory:
             words.append(f"--mem={math.ceil(job.memory / 2**20)}M")
         if job.gpus:
