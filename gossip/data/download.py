@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 from gossip.data.finding import recognise
 from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
+from gossip.util.web import WebClient
 
 Progress = Callable[[str, int, int], None]
 """Called with a file's name, the bytes so far and the bytes in all."""
@@ -104,13 +105,14 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
     try:
         for url in file.urls:
             host: str | None = url
+            web = WebClient()
             try:
                 host = urlsplit(url).hostname
-                content = _fetch(url, file, part, report, pause)
+                content = _fetch(web, url, file, part, report, pause)
                 part.clear()
                 return content
             except (DataError, ValueError) as error:  # ValueError: the url is malformed
-                complaints.append(f"{host}: {error}")
+                complaints.append(f"{host}: {error}{web.proxy_note}")
         if part.content and part.is_kept:
             complaints.append(f"{_share(part, file)} have arrived, and the next try goes on from there")
         raise DataError("; ".join(complaints))
@@ -118,14 +120,16 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
         part.close()
 
 
-def _fetch(url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]) -> bytes:
+def _fetch(
+    web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
+) -> bytes:
     """Download a file from one url. Temporary errors are retried; raises DataError for others, or after too many."""
     began = furthest = len(part.content)
     pauses = iter(PAUSES_S)
     while True:
         is_continued, asked_s = bool(part.content), 0.0
         try:
-            is_all = _receive(url, file, part, report)
+            is_all = _receive(web, url, file, part, report)
             known = recognise(part.content, file.contents)
             if known is not None:
                 return bytes(known)
@@ -153,11 +157,12 @@ def _fetch(url: str, file: RecipeFile, part: Part, report: Progress, pause: Call
             raise DataError(f"{reason}, again and again" if pause_s is None else f"{reason} for {asked_s:.0f} s")
         pause_s = max(pause_s, asked_s)
         host = urlsplit(url).hostname
-        print(f"{file.name}: {host}: {reason}, at {_share(part, file)}; next try in {pause_s:.0f} s", file=sys.stderr)
+        again = f"at {_share(part, file)}; next try in {pause_s:.0f} s"
+        print(f"{file.name}: {host}: {reason}, {again}{web.proxy_note}", file=sys.stderr)
         pause(pause_s)
 
 
-def _receive(url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
+def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
     """Request the missing part once. Returns whether the file is complete after it.
 
     Raises OSError or HTTPException for a failed request, DataError where a web page came instead of the file.
@@ -166,7 +171,7 @@ def _receive(url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
     if part.content:
         headers["Range"] = f"bytes={len(part.content)}-"
     try:
-        response = urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=NETWORK_TIMEOUT_S)
+        response = web.open(urllib.request.Request(url, headers=headers), NETWORK_TIMEOUT_S)
     except urllib.error.HTTPError as error:
         if error.code == 416 and part.content:  # Range Not Satisfiable: the file has no more bytes than we have
             return True

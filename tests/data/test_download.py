@@ -230,3 +230,17 @@ def test_a_folder_that_cannot_be_written_costs_nothing_but_the_rest(server: Serv
     server.answers = [send_rest(most=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found$"):
         fetch(server.url)
+
+
+@pytest.mark.parametrize("status", [403, 407, 503])
+def test_errors_name_the_proxy(
+    server: Server, fetch: Fetching, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    """Its answer looks like the server's own."""
+    proxy = server.url.split("/")[2]
+    monkeypatch.setenv("http_proxy", f"http://user:hunter2@{proxy}")
+    server.answers = [send(b"", status)]
+    with pytest.raises(DataError, match=f"data.invalid: {status} .* the proxy {proxy} ") as error:
+        fetch("http://data.invalid/data.gz")
+    retries = capsys.readouterr().err
+    assert (proxy in retries) == (status == 503) and "hunter2" not in f"{error.value}{retries}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -89,6 +90,17 @@ def test_nodes_leave_in_order_when_their_machine_is_taken_away(
         for process in (node, other):
             process.kill()
             process.wait()
+
+
+def test_the_cloud_is_asked_without_a_proxy(metadata: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy cannot reach this machine's metadata, and the notice would be missed in silence."""
+    Metadata.announced = b"TRUE"
+    monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setenv("no_proxy", "")
+        assert watchdog.is_taken_away(asdict(Notice(metadata, "TRUE")))
 
 
 def test_a_machine_ends_when_its_hours_are_over(metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ from gossip.errors import GossipError, MissingExtraError, SpecError
 from gossip.history import Event, RunHistory
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing, marks
+from gossip.util.web import proxy_for
 
 POLL_EVERY_S = 5.0
 GONE_S = 300.0  # a node that has been silent for so long is told of
@@ -40,7 +41,10 @@ def by_apprise(urls: Sequence[str]) -> Tell:
     def tell(title: str, text: str) -> None:
         failed = [f"{kind}://..." for kind, sender in senders if not sender.notify(title=title, body=text)]
         if failed:
-            raise GossipError(f"{', '.join(failed)} did not accept the message; check the address, and the network")
+            is_web = not all(kind.startswith("mailto") for kind in failed)
+            proxies = [proxy for scheme in ("http", "https") if is_web and (proxy := proxy_for(scheme))]
+            suspects = ", and ".join(("the address", "the network", *proxies))
+            raise GossipError(f"{', '.join(failed)} did not accept the message; check {suspects}")
 
     return tell
 
@@ -51,7 +55,8 @@ class Watch:
     def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
         """if_sick: "tell", "halve" or "stop", for runs whose owner's key is here; the page may say otherwise."""
         self._listing, self._tell, self._if_sick = Listing(folder), tell, if_sick
-        self._logs: dict[str, tuple[RunHistory, float]] = {}  # by run: its log, and the time up to which it was told of
+        self._logs: dict[str, RunHistory] = {}  # by run
+        self._heard: dict[tuple[str, str], tuple[float, float]] = {}  # by run and node: its last status's t, and when
         self._gone: set[tuple[str, str]] = set()
         self._halved: dict[str, int] = {}
         self._is_over = threading.Event()
@@ -66,30 +71,32 @@ class Watch:
     def _run(self) -> None:
         while not self._is_over.wait(POLL_EVERY_S):
             try:
-                self.poll(time.time())
+                self.poll(time.monotonic())
             except Exception as error:  # one run with strange files must not leave all others unwatched
                 print(f"the watch could not check all runs: {error}", flush=True)
 
     def poll(self, now: float) -> None:
-        """Check every run that is under way, or was at the last poll."""
+        """Check every run that is under way, or was at the last poll. now: seconds, monotonic."""
         for row in self._listing.rows():
             name = row["id"]
             if row["state"] != "running" and name not in self._logs:
                 continue
             is_new = name not in self._logs
-            log, told = self._logs.get(name) or (RunHistory(self._listing.folder / name / "events.jsonl"), now)
+            log = self._logs.get(name) or RunHistory(self._listing.folder / name / "events.jsonl")
+            told = {_mark(event) for event in log.moments}  # not all before some time: a clock may be set back
             try:
                 log.update()
             except OSError:
                 continue
             if is_new:
                 self._catch_up(name, log)
-            for event in log.moments:
-                if event["t"] > told:
-                    self._on(name, event)
+            else:
+                for event in log.moments:
+                    if _mark(event) not in told:
+                        self._on(name, event)
             self._report_silent(name, log, now)
             if row["state"] == "running":
-                self._logs[name] = log, max(told, log.last)
+                self._logs[name] = log
             else:
                 self._logs.pop(name, None)
                 self._say(f"{name}: {row['state']}", _result(row))
@@ -132,9 +139,14 @@ class Watch:
     def _report_silent(self, name: str, log: RunHistory, now: float) -> None:
         for node in log.nodes.values():
             key = name, node.name
-            silent_s = now - float(node.status.get("t") or now)
-            if node.end:
+            stamp = float(node.status.get("t") or 0.0)
+            if node.end or not stamp:
                 continue
+            if key not in self._heard:
+                self._heard[key] = stamp, now - max(0.0, time.time() - stamp)
+            elif self._heard[key][0] != stamp:
+                self._heard[key] = stamp, now
+            silent_s = now - self._heard[key][1]
             if silent_s > GONE_S and key not in self._gone:
                 self._gone.add(key)
                 self._say(f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes.")
@@ -146,6 +158,10 @@ class Watch:
             self._tell(title, text or title)
         except Exception as error:  # whatever a service's client raises must not end the watch
             print(f"a message was not delivered ({title}): {error}", flush=True)
+
+
+def _mark(event: Event) -> tuple[object, ...]:
+    return event["t"], event["node"], event["event"]
 
 
 def _result(row: dict[str, Any]) -> str:

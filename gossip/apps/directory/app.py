@@ -85,10 +85,11 @@ class Directory:
             entries, now, known = self._store.entries, time.time(), self._snapshot
             if known is not None and 0 <= now - known.at < (known.hold_s if entries is not known.entries else OLD_S):
                 return known
+            began = time.monotonic()
             text = open_list(entries, now)
             packed = gzip.compress(text, compresslevel=1)
             shown = page([kept.entry for kept in entries.values()], now)
-            hold_s = max(0.0, time.time() - now - QUICK_S) / WORK_SHARE
+            hold_s = max(0.0, time.monotonic() - began - QUICK_S) / WORK_SHARE
             self._snapshot = Snapshot(entries, now, hold_s, text, packed, shown)
             return self._snapshot
 
@@ -123,10 +124,10 @@ class Directory:
         self._text_of(name)
         if request.method == "POST":
             try:
-                self._contacts.add(name, read_contacts(await _body(request, "some members")), time.time())
+                self._contacts.add(name, read_contacts(await _body(request, "some members")), time.monotonic())
             except ValueError as error:
                 raise HTTPException(400, f"no list of members: {error}") from error
-        return _json(msgspec.json.encode(self._contacts.of(name, time.time())))
+        return _json(msgspec.json.encode(self._contacts.of(name, time.monotonic())))
 
     async def _configuration(self, request: Request) -> Response:
         return _json(configuration_of(self._text_of(request.path_params["id"])))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import gzip
 import http.client
+import io
 import re
 import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Sequence
+import zlib
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
@@ -22,23 +24,32 @@ from gossip.apps.directory.entry import Entry
 from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, sort_out
 from gossip.errors import NetworkError, SpecError, cause
 from gossip.util.text import parse_json
+from gossip.util.web import WebClient
 
 __all__ = ["Entry", "trainings"]
 
 TIMEOUT_S = 20.0  # for one connect or read
 SHOWN_MAX = 5  # refused entries that are named
 ANSWER_BYTES_MAX = 64 << 10  # to an entry that was sent
+CHUNK_BYTES = 64 << 10
 
 
-def trainings(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[Entry]:
+def trainings(
+    address: str,
+    key: str = "",
+    say: Callable[[str], None] | None = None,
+    *,
+    on_received: Callable[[int], object] = lambda count: None,
+) -> list[Entry]:
     """The open runs of a directory. Raises GossipError, one sentence, where it cannot be read.
 
     address: http(s)://..., or a folder. key: of a directory that is not open to all, unless the address has it.
     say: gets a line for each entry that was left out, and why; without it they are printed to stderr.
+    on_received: gets the number of bytes of each part of a web server's answer, as it was sent.
     """
     refused, now = list[str](), time.time()
     if is_url(address):
-        found = sort_out(_list_of(address, key), now, refused)
+        found = sort_out(_list_of(address, key, on_received), now, refused)
     else:
         store = EntryStore(existing_folder(address))
         refused += store.rescan(now)
@@ -51,13 +62,14 @@ def trainings(address: str, key: str = "", say: Callable[[str], None] | None = N
 
 def send(address: str, entry: bytes, key: str = "") -> None:
     """Send a signed entry to a directory. Raises NetworkError, with the directory's reason where it refuses."""
-    with contextlib.suppress(ValueError, TypeError, KeyError):
-        if parse_json(_ask(address, key, entry))["id"]:
-            return
-    # After a redirect, say from http to https, only the question was sent on.
-    raise NetworkError(
-        f"{_host(address)}: did not take the entry; is this a directory's address, or is it at https://?"
-    )
+    with _client() as web:
+        with contextlib.suppress(ValueError, TypeError, KeyError):
+            if parse_json(_ask(web, address, key, entry))["id"]:
+                return
+        # After a redirect by 301 or 302, say from http to https, only the question was sent on.
+        raise NetworkError(
+            f"{_host(address)}: did not take the entry; is this a directory's address, or is it at https://?"
+        )
 
 
 def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
@@ -65,12 +77,13 @@ def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact]
 
     report: those that we know, which it gets first.
     """
-    try:
-        found = read_contacts(_ask(address, key, msgspec.json.encode(report) if report else None, run_id))
-    except ValueError as error:
-        raise NetworkError(f"{_host(address)}: has no list of members; is this a directory's address?") from error
-    if not set(report) <= set(found):
-        raise NetworkError(f"{_host(address)}: did not take the members' addresses; is it at https://?")
+    with _client() as web:
+        try:
+            found = read_contacts(_ask(web, address, key, msgspec.json.encode(report) if report else None, run_id))
+        except ValueError as error:
+            raise NetworkError(f"{_host(address)}: has no list of members; is this a directory's address?") from error
+        if not set(report) <= set(found):
+            raise NetworkError(f"{_host(address)}: did not take the members' addresses; is it at https://?")
     return found
 
 
@@ -102,27 +115,53 @@ def _print(line: str) -> None:
     print(printable(line), file=sys.stderr)
 
 
-def _list_of(address: str, key: str) -> list[dict[str, Any]]:
+@contextlib.contextmanager
+def _client() -> Iterator[WebClient]:
+    """A NetworkError within this context names the proxy, if one was used: the answer may be the proxy's own."""
+    web = WebClient()
     try:
-        return msgspec.json.decode(_ask(address, key), type=list[dict[str, Any]])
-    except (ValueError, RecursionError) as error:
-        raise NetworkError(
-            f"{_host(address)}: has no list of runs ({error}); is this a directory's address?"
-        ) from error
+        yield web
+    except NetworkError as error:
+        if not web.proxy_note:
+            raise
+        raise NetworkError(f"{error}{web.proxy_note}".replace("?; the request", "? The request")) from error
 
 
-def _ask(address: str, key: str, body: bytes | None = None, run_id: str = "") -> bytes:
+def _list_of(address: str, key: str, on_received: Callable[[int], object]) -> list[dict[str, Any]]:
+    with _client() as web:
+        try:
+            return msgspec.json.decode(_ask(web, address, key, on_received=on_received), type=list[dict[str, Any]])
+        except (ValueError, RecursionError) as error:
+            raise NetworkError(
+                f"{_host(address)}: has no list of runs ({error}); is this a directory's address?"
+            ) from error
+
+
+def _ask(
+    web: WebClient,
+    address: str,
+    key: str,
+    body: bytes | None = None,
+    run_id: str = "",
+    on_received: Callable[[int], object] = lambda count: None,
+) -> bytes:
     """What a directory answers at /list, or with a run's id at /members. body: is sent. Raises NetworkError."""
     headers = {"User-Agent": "gossip-sgd", "Accept-Encoding": "gzip", "Content-Type": "application/json"}
     most = LIST_BYTES_MAX if body is None and not run_id else ANSWER_BYTES_MAX
     try:
         request = urllib.request.Request(_url(address, key, run_id), body, headers)
-        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-            is_packed = answer.headers.get("Content-Encoding") == "gzip"
-            data = (gzip.GzipFile(fileobj=answer) if is_packed else answer).read(most + 1)
+        with web.open(request, TIMEOUT_S) as answer:
+            received = io.BytesIO()
+            while received.tell() <= most and (chunk := answer.read1(CHUNK_BYTES)):
+                on_received(received.write(chunk))
+            data = received.getvalue()
+            if len(data) <= most and answer.headers.get("Content-Encoding") == "gzip":
+                data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(most + 1)
+    except (zlib.error, gzip.BadGzipFile, EOFError) as error:
+        raise NetworkError(f"{_host(address)}: its answer is damaged ({error}); try again later") from error
     except urllib.error.HTTPError as error:
         raise NetworkError(f"{_host(address)}: {_reason(error)}") from error
-    except (OSError, EOFError, ValueError, http.client.HTTPException) as error:
+    except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         why = cause(reason) if isinstance(reason, Exception) else reason
         raise NetworkError(f"{_host(address)}: cannot be reached ({why}); is the address right?") from error
@@ -136,7 +175,8 @@ def _reason(error: urllib.error.HTTPError) -> str:
     try:
         return str(parse_json(error.read(ANSWER_BYTES_MAX))["error"])
     except (OSError, ValueError, KeyError, TypeError, http.client.HTTPException):
-        return f"answers {error.code} {error.reason}; is this a directory's address?"
+        hint = ", or is it at https://" if 300 <= error.code < 400 else ""
+        return f"answers {error.code} {' '.join(error.reason.split())}; is this a directory's address{hint}?"
 
 
 def _url(address: str, key: str, run_id: str) -> str:

@@ -53,13 +53,14 @@ def say_goodbye(folder: str) -> None:
 def is_taken_away(notice: dict) -> bool:
     """Whether the cloud has announced that it takes this machine away."""
     headers = dict([notice["header"]]) if notice["header"][0] else {}
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy would ask about its own machine
     try:
         if notice["token_url"]:
             lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
             asked = urllib.request.Request(notice["token_url"], method="PUT", headers=lifetime)
-            with urllib.request.urlopen(asked, timeout=2) as answer:
+            with direct.open(asked, timeout=2) as answer:
                 headers["X-aws-ec2-metadata-token"] = answer.read().decode()
-        with urllib.request.urlopen(urllib.request.Request(notice["url"], headers=headers), timeout=2) as answer:
+        with direct.open(urllib.request.Request(notice["url"], headers=headers), timeout=2) as answer:
             return re.search(notice["pattern"], answer.read().decode(errors="replace")) is not None
     except (OSError, ValueError):  # 404 means that nothing is announced
         return False

@@ -264,6 +264,26 @@ def test_people_are_told(tmp_path: Path) -> None:
     mark(run, tags=["x"])
 
 
+def test_the_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
+    """Nor does it call a node silent whose events carry an earlier time."""
+    told: list[str] = []
+    watch = Watch(tmp_path, lambda title, text: told.append(title))
+    run = write_run(tmp_path, "a", {"event": "started"}, status())
+    watch.poll(time.time())
+    with (run / "events.jsonl").open("a") as file:
+        for event in ({"event": "finding", "saw": "a", "means": "b", "try": "c"}, status()):
+            file.write(json.dumps(event | {"t": time.time() - 3_600, "node": "n0"}) + "\n")
+    watch.poll(time.time())
+    assert told == ["a: training may be going wrong"]
+
+
+def test_a_message_that_fails_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("apprise.Apprise.notify", lambda *_, **__: False)
+    monkeypatch.setenv("https_proxy", "http://user:hunter2@proxy.invalid:3128")
+    with pytest.raises(GossipError, match=r"the proxy proxy.invalid:3128 \(from https_proxy\)"):
+        by_apprise(["jsons://chat.invalid"])("title", "text")
+
+
 def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
     """Its last certain finding counts, unless its owner has done something about it."""
     sick = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}

@@ -7,6 +7,7 @@ import re
 import time
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import jsonschema
 import pytest
@@ -123,3 +124,9 @@ def test_the_page_tells_the_speed_where_it_is_known() -> None:
     shown = page([entry(samples_per_s=32_000, upload_bytes_per_s=1e5)], now=entry().made)
     assert "32,000 samples a second and sends 360 MB an hour" in shown
     assert "typical member" not in page([entry()], now=entry().made)
+
+
+def test_generated_clients_keep_a_path_prefix() -> None:
+    """A server's url is relative to the document, and "/" where none is given."""
+    (server,) = API["servers"]
+    assert urljoin("https://host.example/gossip/openapi.json", server["url"]) == "https://host.example/gossip/"

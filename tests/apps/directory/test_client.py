@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import http.client
 import threading
 import time
@@ -17,7 +18,7 @@ import uvicorn
 from entries import OTHER, entry, fill, text
 
 from gossip.apps.directory.app import application
-from gossip.apps.directory.client import send, trainings
+from gossip.apps.directory.client import contacts, send, trainings
 from gossip.apps.directory.static import write
 from gossip.apps.directory.store import EntryStore
 from gossip.commands.options import listener
@@ -85,7 +86,7 @@ def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
 def running(server: HTTPServer) -> Iterator[str]:
     """The address of a web server on this machine."""
     with server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
             yield f"http://127.0.0.1:{server.server_port}"
@@ -127,3 +128,74 @@ def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
         trainings(address)
     with pytest.raises(SpecError, match="begins with http://"):
         trainings("localhost:8080")
+
+
+def answering(status: int, body: bytes = b"", **headers: str) -> HTTPServer:
+    """A web server, or a proxy, that has one answer for everything."""
+
+    class Handler(Elsewhere):
+        def do_GET(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"] or 0))
+            self.send_response(status)
+            for name, value in headers.items():
+                self.send_header(name.replace("_", "-"), value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_POST = do_CONNECT = do_GET
+
+    return HTTPServer(("127.0.0.1", 0), Handler)
+
+
+PACKED = gzip.compress(b"[" + b" " * 1000 + b"]")
+
+
+@pytest.mark.parametrize("body", [PACKED[:10] + b"\xff" * 20, PACKED[:-12], b"[]"], ids=["garbled", "cut", "plain"])
+def test_a_damaged_answer_is_an_ordinary_error(body: bytes) -> None:
+    """Any other exception would end a volunteer."""
+    with (
+        running(answering(200, body, Content_Encoding="gzip")) as address,
+        pytest.raises(NetworkError, match="damaged"),
+    ):
+        trainings(address)
+
+
+@pytest.mark.parametrize("status", [307, 308])
+def test_an_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
+    """Caddy and others redirect from http to https with 308."""
+    with served(tmp_path) as address, running(answering(status, Location=f"{address}/list")) as old:
+        send(old, text(entry(time.time())))
+        assert [each.title for each in trainings(old)] == ["Camera traps"]
+
+
+@pytest.mark.parametrize(("scheme", "status"), [("http", 503), ("http", 200), ("https", 407)])
+def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whether it refuses, or answers with a page of its own."""
+    with running(answering(status, b"<h1>Blocked</h1>")) as proxy:
+        monkeypatch.setenv(f"{scheme}_proxy", proxy.replace("://", "://user:hunter2@"))
+        address = f"{scheme}://directory.invalid"
+        for ask in (trainings, partial(send, entry=b"{}"), partial(contacts, run_id="1")):
+            with pytest.raises(NetworkError) as error:
+                ask(address)
+            assert f"the proxy {urlsplit(proxy).netloc} (from {scheme}_proxy)" in str(error.value)
+            assert "hunter2" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    "proxy", ["http://user:hunter2", "http:/user:hunter2@", "user:a@b:hunter2/c@{}", "user:hunter2@{}"]
+)
+def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """urllib quotes an address that it cannot parse."""
+    with running(answering(503)) as address:
+        monkeypatch.setenv("http_proxy", proxy.format(urlsplit(address).netloc))
+        with pytest.raises(NetworkError, match="http_proxy") as error:
+            trainings("http://directory.invalid")
+    assert "hunter2" not in str(error.value)
+
+
+def test_a_directory_on_this_machine_needs_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    with running(answering(503)) as proxy, running(answering(200, b"[]")) as address:
+        monkeypatch.setenv("http_proxy", proxy)
+        monkeypatch.setenv("no_proxy", "")
+        monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once
+        assert trainings(address) == trainings(address.replace("127.0.0.1", "localhost")) == []

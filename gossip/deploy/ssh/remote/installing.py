@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -109,7 +111,8 @@ def _install_wheels(home: Home, request: dict) -> None:
         pip += ["--no-index", "--find-links", str(home.wheels)]
     if not request["system_site_packages"]:
         say(news="installing the dependencies")
-        run([*pip, *ours], "install failed", "pip cannot install the dependencies")
+        proxy = "" if request["offline"] else proxy_note()
+        run([*pip, *ours], "install failed", "pip cannot install the dependencies", proxy)
     say(news="installing gossip")
     _unpack(home, home.wheels / request["wheel"])
     check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
@@ -118,6 +121,15 @@ def _install_wheels(home: Home, request: dict) -> None:
     # Here, because all hosts do it at the same time. Their nodes start one after the other: the first, then the rest.
     say(news="compiling kernels")
     run([str(home.python), "-P", "-m", "gossip", "warmup"], "install failed", "gossip cannot compile there")
+
+
+def proxy_note() -> str:
+    """The end of pip's error where a proxy is set, which pip's last line does not name. Never has its password."""
+    for name in ("PIP_PROXY", "https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY"):
+        if os.environ.get(name):
+            host = re.search(r"(?:^|@|://)([\w.-]+(?::\d+)?)/?$", os.environ[name])
+            return f"; {name} there names {f'the proxy {host[1]}' if host else 'a proxy'}: check it"
+    return ""
 
 
 def run(words: list, code: str, what: str, advice: str = "") -> str:
@@ -138,4 +150,5 @@ def run(words: list, code: str, what: str, advice: str = "") -> str:
         "it gave no reason"
     ]
     errors = [line for line in lines if line.startswith("ERROR: ")] or lines[-1:]
-    raise MachineError(code, f"{what}: {errors[-1].removeprefix('ERROR: ')}{advice}")
+    error = re.sub(r"://\S*@", "://", errors[-1].removeprefix("ERROR: "))  # pip may quote a proxy with its password
+    raise MachineError(code, f"{what}: {error}{advice}")
