@@ -2,6 +2,9 @@
 
 With KillUserProcesses=yes (logind.conf(5)) it ends the scope of a login with every process in it. A process stays in a
 scope of the user's own manager, which itself stays if the user "lingers" (loginctl(1), systemd-run(1)).
+
+A desktop runs its programs, terminals included, as units of that manager. It stops them at the logout, and the manager
+ends 10 s later unless the user lingers (UserStopDelaySec in logind.conf(5)), whatever KillUserProcesses says.
 """
 
 from __future__ import annotations
@@ -18,11 +21,18 @@ from gossip.process.errors import MachineError
 ASK_WITHIN_S = 30.0
 SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
 OUTLIVING = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
+OWN_GROUPS = Path("/proc/self/cgroup")
 
 
 def is_in_a_login(groups: str) -> bool:
     """Whether a process belongs to a login. groups: its /proc/PID/cgroup."""
     return re.search(r"/session-[^/\n]+\.scope(/|$)", groups, re.MULTILINE) is not None
+
+
+def user_unit(groups: str) -> str:
+    """The unit of the user's own manager that a process belongs to; "" for none. groups: its /proc/PID/cgroup."""
+    found = re.search(r"/user@\d+\.service/(?:[^/\n]+\.slice/)*([^/\n]+\.(?:scope|service))", groups)
+    return found[1] if found else ""
 
 
 def are_ended_at_logout(settings: str, user: str) -> bool:
@@ -37,10 +47,7 @@ def words_to_outlive_the_login() -> list:
 
     Raises MachineError where it cannot.
     """
-    try:
-        groups, user = Path("/proc/self/cgroup").read_text(), pwd.getpwuid(os.getuid()).pw_name
-    except (OSError, KeyError):  # no Linux, or a user without a name
-        return []
+    groups, user = _groups_and_user()
     asked = [word for name in SETTINGS for word in ("--property", name)]
     if not is_in_a_login(groups) or not are_ended_at_logout(_output("loginctl", "show-session", *asked), user):
         return []
@@ -61,11 +68,41 @@ def words_to_outlive_the_login() -> list:
 
 def outliving(what: str) -> list:
     """The same for what is started all the same: where nothing helps, this says that it will end."""
+    groups, user = _groups_and_user()
+    if unit := user_unit(groups):
+        return _outliving_the_desktop(what, unit, user)
     try:
         return words_to_outlive_the_login()
     except MachineError as error:
-        print(f"gossip: {what} will not go on when you log out of this machine: {error}", file=sys.stderr)
+        _warn(what, str(error))
         return []
+
+
+def _outliving_the_desktop(what: str, unit: str, user: str) -> list:
+    """Lingering is left to the user: it would also keep all other services of a personal machine running."""
+    words = []
+    if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these do not end with the desktop
+        try:
+            _do(*OUTLIVING, "true")
+        except OSError as error:
+            _warn(what, f"it belongs to {unit}, and systemd-run --user fails ({error})")
+            return []
+        words = list(OUTLIVING)
+    if "Linger=no" in _output("loginctl", "show-user", user, "--property", "Linger").splitlines():
+        _warn(what, "systemd ends a desktop's programs then; to keep it running: loginctl enable-linger")
+    return words
+
+
+def _warn(what: str, why: str) -> None:
+    print(f"gossip: {what} will not go on when you log out of this machine: {why}", file=sys.stderr)
+
+
+def _groups_and_user() -> tuple:
+    """Our control groups and our user's name; both "" without Linux, or for a user without a name."""
+    try:
+        return OWN_GROUPS.read_text(), pwd.getpwuid(os.getuid()).pw_name
+    except (OSError, KeyError):
+        return "", ""
 
 
 def _do(*words: str) -> str:

@@ -82,7 +82,9 @@ def born_at(pid: int) -> str:
             return ""
     try:
         command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
-        words = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False).stdout.split()
+        fixed = {**os.environ, "TZ": "UTC0", "LC_ALL": "C"}  # else the date changes with the time zone and language
+        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False, env=fixed)
+        words = done.stdout.split()
     except (OSError, subprocess.SubprocessError):
         return ""
     return "" if not words or words[0].startswith("Z") else " ".join(words[1:])

@@ -68,6 +68,35 @@ def test_a_node_in_the_background_starts_all_the_same(
     assert "not go on when you log out of this machine: it ends all; sudo loginctl" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("unit", "linger", "gets_a_scope", "is_warned"),
+    [
+        ("app.slice/app-org.gnome.Terminal.slice/vte-spawn-1f.scope", "no", True, True),
+        ("app.slice/app-org.kde.konsole@1f.service/main.scope", "yes", True, False),
+        ("app.slice/run-r098e.scope", "no", False, True),
+        ("app.slice/gossip-queue.service", "yes", False, False),
+    ],
+)
+def test_a_desktop_ends_its_programs_at_the_logout(
+    unit: str,
+    linger: str,
+    gets_a_scope: bool,
+    is_warned: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """They are in no login's scope. The queue's jobs stay in its unit, which asks them to end at a shutdown."""
+    for name, script in (("loginctl", f"echo Linger={linger}"), ("systemd-run", "true")):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "cgroup").write_text(f"0::/user.slice/user-1000.slice/user@1000.service/{unit}\n")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(logout, "OWN_GROUPS", tmp_path / "cgroup")
+    assert logout.outliving("this node") == (list(logout.OUTLIVING) if gets_a_scope else [])
+    assert ("loginctl enable-linger" in capsys.readouterr().err) == is_warned
+
+
 # -- On a machine of its own, with the real systemd ------------------------------------------------------
 
 PACKAGES = "systemd,dbus-user-session,libpam-systemd,polkitd,openssh-server,python3"
