@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import re
 import time
 
@@ -9,7 +10,6 @@ from gossip.errors import SpecError
 from gossip.spec.units import seconds_of
 
 EXPECTED = 'a time in the past, such as "14:30", "2026-12-24 14:30" or "20 min ago"'
-DAY_S = 86_400
 _CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
 _AGO = re.compile(r"(.*?)\s*(?:ago)?", re.DOTALL)
 
@@ -39,7 +39,10 @@ def clock_text(unix_s: float, now: float) -> str:
 def _on_the_clock(day: str | None, minute: str, second: str | None, now: float) -> float:
     date = day or time.strftime("%Y-%m-%d", time.localtime(now))
     found = time.mktime(time.strptime(f"{date} {minute}{second or ':00'}", "%Y-%m-%d %H:%M:%S"))
-    return found - DAY_S if day is None and found > now else found
+    if day is None and found > now:  # yesterday's, which is not 24 hours earlier where summer time has begun or ended
+        yesterday = datetime.date.fromisoformat(date) - datetime.timedelta(days=1)
+        return _on_the_clock(str(yesterday), minute, second, now)
+    return found
 
 
 def _duration_s(text: str) -> float:

@@ -7,8 +7,9 @@ import time
 import pytest
 
 from gossip.errors import SpecError
-from gossip.spec.points_in_time import DAY_S, EXPECTED, clock_text, time_of
+from gossip.spec.points_in_time import EXPECTED, clock_text, time_of
 
+DAY_S = 86_400
 NOW = time.mktime((2026, 3, 4, 15, 0, 0, 0, 0, -1))
 
 
@@ -42,3 +43,15 @@ def test_anything_else_is_named_with_what_was_expected(text: str) -> None:
 
 def test_the_date_is_shown_where_it_is_another() -> None:
     assert clock_text(NOW - 60, NOW) == "14:59:00" and clock_text(NOW - DAY_S, NOW) == "2026-03-03 15:00:00"
+
+
+def test_yesterday_is_not_24_hours_ago_when_summer_time_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rollback to "23:30" would go to half past midnight."""
+    try:
+        with monkeypatch.context() as zone:
+            zone.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+            time.tzset()
+            now = time.mktime((2026, 10, 25, 9, 0, 0, 0, 0, -1))
+            assert clock_text(time_of("23:30", now), now) == "2026-10-24 23:30:00"
+    finally:
+        time.tzset()
