@@ -42,12 +42,11 @@ def be_volunteer(address: str, cap: float) -> None:
     """`gossip volunteer --when idle --traffic CAP --json`, on a machine whose terminal is a file in this folder."""
     home = Path.cwd()
     (home / "runs").mkdir()
-    (home / "proc").symlink_to("/proc")
     console, traffic_log = StatusConsole(as_json=True), TrafficLog(home / "traffic.json")
     limits = Limits(only_idle=True, traffic=Cap(cap, "month"))
     policy = PausePolicy(limits, traffic_log, home, home, (system_bus(), session_bus()), console.say)
     launch = Launch(has_lowest_priority=False, prefix=PACED)
-    Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, root=home, launch=launch).run()
+    Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, launch=launch).run()
 
 
 class Typist:

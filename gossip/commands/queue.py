@@ -233,15 +233,18 @@ def unit(is_installed: bool) -> None:
     With it, the queue continues after a reboot. Without it, the queue waits for your next `gossip queue` or `gossip
     board`.
     """
-    from gossip.deploy.systemd import QUEUE_UNIT, install, queue_unit_text
+    from gossip.deploy.systemd import QUEUE_UNIT, install, install_warnings, queue_unit_text, require_linux
 
     if not is_installed:
         click.echo(queue_unit_text().encode(), nl=False)  # systemd reads UTF-8, whatever the terminal's encoding
         return
+    require_linux("after a reboot, run gossip queue to continue")
     click.echo(f"wrote  {install(QUEUE_UNIT, queue_unit_text())}")
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {QUEUE_UNIT}")
     click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
     click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts what runs)")
+    for line in install_warnings(is_sandboxed=False):
+        click.echo(line, err=True)
 
 
 def _show(jobs: list[dict]) -> None:

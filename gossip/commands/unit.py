@@ -33,11 +33,13 @@ def unit(what: str, ticket: str, run_dir: str, listen: str, is_installed: bool) 
     Example: gossip unit --join TICKET --install
     """
     from gossip.deploy.background import start_detached
-    from gossip.deploy.systemd import install, unit_name, unit_text
+    from gossip.deploy.systemd import install, install_warnings, require_linux, unit_name, unit_text
     from gossip.errors import SpecError
     from gossip.runs import RunFolder
     from gossip.runs.pidfile import running_pid
 
+    if is_installed:
+        require_linux("use gossip node --detach, which lasts until the next reboot")
     if ticket == "-":
         ticket = sys.stdin.read(8192).strip()
     if ticket or what.endswith(".toml"):
@@ -63,3 +65,5 @@ def unit(what: str, ticket: str, run_dir: str, listen: str, is_installed: bool) 
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {name}")
     click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
     click.echo(f"watch  journalctl --user -fu {name}\nstop   systemctl --user disable --now {name}")
+    for line in install_warnings():
+        click.echo(line, err=True)

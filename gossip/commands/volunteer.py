@@ -87,6 +87,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     from gossip.apps.volunteer.supervisor import Supervisor
     from gossip.apps.volunteer.traffic import TrafficLog
     from gossip.errors import SpecError
+    from gossip.net.tcp import missing_guards
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
 
@@ -103,6 +104,10 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     console, traffic_log = StatusConsole(as_json=as_json, folder=folder), TrafficLog(folder / "traffic.json")
     runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
     policy = PausePolicy(limits, traffic_log, Path("/"), runtime, (system_bus(), session_bus()), console.say)
+    if missing := missing_guards():
+        console.say(missing)
+    if sys.platform != "linux" and settings.priority != "normal":
+        console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")
     options = ("--listen", settings.listen) if settings.listen else ()
     supervisor = Supervisor(
         settings.address,
@@ -123,16 +128,26 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
 
 
 def _install(settings: Settings, folder: Path) -> None:
-    from gossip.deploy.systemd import VOLUNTEER_UNIT, enable, install, volunteer_unit_text
+    from gossip.deploy.systemd import (
+        VOLUNTEER_UNIT,
+        enable,
+        install,
+        install_warnings,
+        require_linux,
+        volunteer_unit_text,
+    )
 
+    require_linux("leave --install out, and keep the command running in a terminal")
     settings.limits()  # raises its errors now, not in a log
     settings.keep(folder)
-    path = install(VOLUNTEER_UNIT, volunteer_unit_text(folder))
+    path = install(VOLUNTEER_UNIT, volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal"))
     enable(path)
     click.echo(f"wrote  {path}, which starts whenever you log in")
     click.echo(f"now    systemctl --user daemon-reload && systemctl --user start {VOLUNTEER_UNIT}")
     click.echo("also   loginctl enable-linger    (then it runs before you log in, too)")
     click.echo(f"watch  journalctl --user -fu {VOLUNTEER_UNIT}\nundo   gossip volunteer --remove")
+    for line in install_warnings():
+        click.echo(line, err=True)
 
 
 def _remove(folder: Path) -> None:

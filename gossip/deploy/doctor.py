@@ -21,6 +21,7 @@ import zmq
 
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
+from gossip.net.tcp import missing_guards, source_address
 from gossip.observe import sync
 from gossip.spec import Experiment
 from gossip.util.limits import available_cores, available_memory
@@ -49,6 +50,8 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
     yield _open_files()
     yield _clock()
     yield _ipv6()
+    if missing := missing_guards():
+        yield Finding("system", WARN, missing, "join only swarms that you trust, or use gossip node --listen none")
 
 
 def _python() -> Finding:
@@ -202,8 +205,6 @@ def _clock() -> Finding:
 
 def _ipv6() -> Finding:
     import socket
-
-    from gossip.net.tcp import source_address
 
     address = source_address(socket.AF_INET6, "2001:db8::1")
     return Finding("ipv6", OK, address or "no IPv6 route; IPv4 is enough")

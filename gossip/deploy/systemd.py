@@ -6,8 +6,10 @@ They do so over crashes, logouts and reboots. The node resumes from its folder, 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shutil
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -15,15 +17,25 @@ from pathlib import Path
 from gossip.data.store import cache_folder
 from gossip.deploy.doctor import memory_needed
 from gossip.errors import SpecError
+from gossip.identity.person import identity_file
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.observe import write_atomically
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import load
+from gossip.util.web import proxy_for
 
 HEADROOM_BYTES = 512e6  # memory beyond training: compiling takes about 300 MB, once
 # Environment variables that the unit takes over from here.
-PASSED_ON = ("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "PYTHONPATH")
+PASSED_ON = ("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "PYTHONPATH")
+SYSCTLS = Path("/proc/sys")
+# Settings with which a user's systemd cannot apply PrivateUsers, nor what needs it. The first is Ubuntu 24.04's
+# default.
+NO_USER_NAMESPACES = {
+    "kernel.apparmor_restrict_unprivileged_userns": "1",
+    "kernel.unprivileged_userns_clone": "0",
+    "user.max_user_namespaces": "0",
+}
 
 # Left out on purpose: MemoryDenyWriteExecute, because kernels are compiled into memory and run there; and everything
 # that drops capabilities (CapabilityBoundingSet, PrivateDevices, ProtectClock, ProtectKernelModules,
@@ -41,6 +53,8 @@ LockPersonality=yes
 SystemCallArchitectures=native
 SystemCallFilter=@system-service
 SystemCallErrorNumber=EPERM
+"""
+FILE_SANDBOX = """\
 # These make a user namespace. Where the kernel does not let users have one (status=217/USER or 226/NAMESPACE in
 # systemctl --user status), delete them.
 PrivateUsers=yes
@@ -52,8 +66,7 @@ PrivateTmp={private_tmp}
 ProtectKernelTunables=yes
 ProtectControlGroups=yes
 """
-TEMPLATE = (
-    """\
+TEMPLATE = """\
 # Made by: gossip unit. Start it with: systemctl --user enable --now {name}
 [Unit]
 Description=gossip node of {description}
@@ -84,13 +97,10 @@ TasksMax=256
 LimitNOFILE=4096
 OOMScoreAdjust=500
 
-"""
-    + SANDBOX
-    + """
+{sandbox}
 [Install]
 WantedBy=default.target
 """
-)
 
 
 def unit_name(run: RunFolder) -> str:
@@ -118,8 +128,10 @@ def unit_text(run: RunFolder) -> str:
         command=command_line(sys.executable, "-m", "gossip", "node", "--run-dir", str(folder)),
         folder=_escaped(str(folder)),
         environment=environment(variables),
-        writable=" ".join(_quoted(f"-{path}") for path in writable),
-        private_tmp="no" if any(folder.is_relative_to(each) for each in ("/tmp", "/var/tmp")) else "yes",
+        sandbox=_sandbox(
+            [f"-{path}" for path in writable],
+            has_private_tmp=not any(folder.is_relative_to(each) for each in ("/tmp", "/var/tmp")),
+        ),
         memory_mb=int((2 * memory_needed(run.experiment()) + HEADROOM_BYTES) / 1e6),
     )
 
@@ -170,8 +182,7 @@ def queue_unit_text() -> str:
 # -- Volunteering -----------------------------------------------------------------------------------------
 
 VOLUNTEER_UNIT = "gossip-volunteer.service"
-VOLUNTEER_TEMPLATE = (
-    """\
+VOLUNTEER_TEMPLATE = """\
 # Made by: gossip volunteer --install. Undo it with: gossip volunteer --remove
 [Unit]
 Description=gossip volunteer
@@ -188,20 +199,25 @@ Restart=on-failure
 RestartSec=60
 # Wrong usage: trying again does not help.
 RestartPreventExitStatus=2
-CPUWeight=20
-IOWeight=20
 OOMScoreAdjust=500
-
-"""
-    + SANDBOX
-    + """
+{priority}
+{sandbox}
 [Install]
 WantedBy=default.target
 """
-)
+# A weight counts only among the units of one slice, and nice only within a unit (systemd.resource-control(5),
+# sched(7)). In background.slice even an idle unit would get that slice's share, which is 30 against the 100 of
+# app.slice.
+LOWEST_PRIORITY = """\
+# It gets the cores only while none of your other units wants them. Before version 252, systemd ignores "idle".
+Slice=-.slice
+CPUWeight=1
+CPUWeight=idle
+IOWeight=1
+"""
 
 
-def volunteer_unit_text(folder: Path) -> str:
+def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> str:
     """The text of a unit that lends this machine as `gossip volunteer --install` was told. folder: with its runs.
 
     Makes the folders that the unit writes to: it cannot make them itself. Raises SpecError.
@@ -210,6 +226,7 @@ def volunteer_unit_text(folder: Path) -> str:
     if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
     writable = [folder, cache_folder(), Path(variables.get("NUMBA_CACHE_DIR") or find_folder())]
+    writable.append(identity_file().absolute().parent / "nodes")  # also without an identity: one may be made later
     for path in writable:
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -218,12 +235,48 @@ def volunteer_unit_text(folder: Path) -> str:
     return VOLUNTEER_TEMPLATE.format(
         command=command_line(sys.executable, "-P", "-m", "gossip", "volunteer"),  # -P: it begins in the home
         environment=environment(variables),
-        writable=" ".join(_quoted(str(path)) for path in writable),
-        private_tmp="no",  # an X server's socket is there, which tells when somebody types
+        priority=LOWEST_PRIORITY if has_lowest_priority else "",
+        # An X server's socket is in /tmp, and tells when somebody types.
+        sandbox=_sandbox([str(path) for path in writable], has_private_tmp=False),
     )
 
 
 # -- For any unit ----------------------------------------------------------------------------------------
+
+
+def require_linux(instead: str) -> None:
+    """Raises SpecError on a system that has no systemd. instead: what the user can do there."""
+    if sys.platform != "linux":
+        system = "macOS" if sys.platform == "darwin" else sys.platform
+        raise SpecError(f"a service needs Linux with systemd, and this is {system}; {instead}")
+
+
+def install_warnings(*, is_sandboxed: bool = True) -> list[str]:
+    """What will not work as expected in a unit on this machine, one line each."""
+    found = []
+    if shutil.which("systemctl") is None:
+        found.append("systemctl was not found; without systemd, nothing starts this unit")
+    if is_sandboxed and (setting := _namespaces_forbidden_by()):
+        found.append(f"the unit can read and write all your files: its file sandbox is left out, because {setting}")
+    if proxy := proxy_for("https") or proxy_for("http"):
+        found.append(f"the unit does not take over {proxy}; if it needs one, set it in ~/.config/environment.d/")
+    return [f"note   {line}" for line in found]
+
+
+def _sandbox(writable: Iterable[str], *, has_private_tmp: bool) -> str:
+    if setting := _namespaces_forbidden_by():
+        return f"{SANDBOX}# Files are not protected: that needs a user namespace, and {setting}.\n"
+    paths = " ".join(_quoted(path) for path in writable)
+    return SANDBOX + FILE_SANDBOX.format(writable=paths, private_tmp="yes" if has_private_tmp else "no")
+
+
+def _namespaces_forbidden_by() -> str:
+    """The kernel's setting that keeps users from making user namespaces, as NAME=VALUE; "" where there is none."""
+    for name, value in NO_USER_NAMESPACES.items():
+        with contextlib.suppress(OSError):  # this kernel has no such setting
+            if SYSCTLS.joinpath(*name.split(".")).read_text().strip() == value:
+                return f"{name}={value}"
+    return ""
 
 
 def install(name: str, text: str) -> Path:

@@ -9,6 +9,7 @@ two keys that they belong to the same person.
 from __future__ import annotations
 
 import contextlib
+import errno
 import hmac
 import itertools
 import os
@@ -105,7 +106,10 @@ class NodeNumber:
                 if (lock := _free(path := folder / f"{swarm.hex()}-{number}"))
             )
         except OSError as error:
-            raise SpecError(f"{folder}: cannot be written ({error.strerror}); make room, or use --key FILE") from error
+            advice = "make room, or make it writable"
+            if error.errno == errno.EROFS:  # as in the sandbox of a unit that does not list this folder
+                advice = "make it writable; for an installed volunteer, repeat gossip volunteer --install"
+            raise SpecError(f"{folder}: cannot be written ({error.strerror}); {advice}") from error
         self.secret = person.node_secret(swarm, number)
 
     def keep_for(self, run: Path) -> None:

@@ -31,10 +31,13 @@ from gossip.live.node_start import (
 )
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.model import Model
+from gossip.net.ledger import Ledger
+from gossip.net.tcp import missing_guards
 from gossip.net.tickets import swarm_id
 from gossip.observe import Console
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
+from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import over_everybodys
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
@@ -92,6 +95,10 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         live = stack.enter_context(LiveNode(keys, options, machine, past))
         if options.follow:
             live.transport.watch(sys.stdin.fileno(), lambda: on_standard_input(stop))
+            if options.run_dir is not None:
+                stack.enter_context(EarlyTraffic(options.run_dir).reporting(lambda: _line_bytes(live.ledger).values()))
+        elif missing := missing_guards():
+            console.say(missing)
         if past is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")
         live.enter(experiment, ticket, secret)
@@ -129,6 +136,12 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
+
+
+def _line_bytes(ledger: Ledger) -> dict[str, int]:
+    """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
+    received = ledger.metered_bytes("received") + DOWNLOADED.total()
+    return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
 
 def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) -> None:
@@ -217,13 +230,8 @@ class _TrainingNode:
         self.trainer.health.on_event(name, fields)
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.monotonic())
-            fields = fields | self._traffic() | {"queue_s": round(queue_s, 3)}
+            fields = fields | _line_bytes(self.ledger) | {"queue_s": round(queue_s, 3)}
         self.observe(name, fields)
-
-    def _traffic(self) -> dict[str, int]:
-        """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
-        received = self.ledger.metered_bytes("received") + DOWNLOADED.total()
-        return {"line_sent": self.ledger.metered_bytes("sent"), "line_received": received}
 
     def _each_round(self) -> None:
         """What the main loop does in each round for our own trainer."""
@@ -262,7 +270,7 @@ class _TrainingNode:
         if result["outcome"] == "finished":
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
-        self.observe("finished", result | self._traffic())
+        self.observe("finished", result | _line_bytes(self.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.folder.path)}
 

@@ -105,6 +105,13 @@ def received_bytes(connection: Connection) -> int:
     return int.from_bytes(told[_RECEIVED_AT:], sys.byteorder) if sys.platform == "linux" else 0
 
 
+def missing_guards() -> str:
+    """What a node cannot protect itself against on this system, in one line; "" on Linux."""
+    if sys.platform == "linux":
+        return ""
+    return "the guards against endless messages and floods of connections need Linux, and are off on this system"
+
+
 class Inflow:
     """Closes a connection over which a message arrives that does not end.
 

@@ -7,6 +7,7 @@ sched-bwc.rst and memory.rst for version 1). A container often sees its own grou
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import time
 from collections.abc import Iterator
@@ -47,8 +48,9 @@ class Cores:
 
     A node names its process gossip-node, as `top` shows it, and counts the processes of that name. This needs no folder
     that all nodes can write to. It works for every user's nodes, with or without a login, as a systemd unit or a cron
-    job, and a killed node no longer counts. If another program takes the name, nodes use fewer threads. Where there is
-    no /proc, or it hides other processes (hidepid, a container), a node counts only those it can see.
+    job, and a killed node no longer counts. If another program takes the name, nodes use fewer threads. Where /proc
+    hides other processes (hidepid, a container), a node counts only those it can see. Without /proc, as on macOS, it
+    counts the user's `gossip node` commands.
     """
 
     def __init__(self, wanted: int | Literal["auto"], process_name: str = PROCESS_NAME) -> None:
@@ -85,7 +87,20 @@ class Cores:
 
 def _count(name: str) -> int:
     """How many living processes have this name."""
+    if not _OWN_NAME.exists():
+        return 1 + _other_node_commands()
     return sum(_is_alive(path.parent) for path in Path("/proc").glob("[0-9]*/comm") if _text(path) == f"{name}\n")
+
+
+def _other_node_commands() -> int:
+    import psutil
+
+    count = 0
+    for process in psutil.process_iter(["cmdline"]):
+        words = [PurePosixPath(word).name for word in process.info["cmdline"] or ()]
+        is_python = bool(words) and words[0].lower().startswith("python")  # not a shell or `time` around it
+        count += is_python and ("gossip", "node") in itertools.pairwise(words) and process.pid != os.getpid()
+    return count
 
 
 def _is_alive(process: Path) -> bool:

@@ -23,6 +23,11 @@ EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-ma
 SECRET = "5a" * 32
 
 
+@pytest.fixture(autouse=True)
+def _namespaces_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.deploy.systemd.SYSCTLS", tmp_path / "no sysctls")
+
+
 def begun(folder: Path) -> RunFolder:
     run = RunFolder.create(EXPERIMENT, folder)
     write_swarm_file(run.path, SwarmFile(swarm_id="00" * 8, swarm_key=SECRET, spec_hash="00" * 8, key="01" * 32))
@@ -105,10 +110,10 @@ def test_a_folder_in_which_nobody_began_is_refused(tmp_path: Path) -> None:
         unit_text(RunFolder.create(EXPERIMENT, tmp_path / "run"))
 
 
-def test_installed_it_lies_where_the_users_systemd_looks(tmp_path: Path) -> None:
+def test_installed_it_lies_where_the_users_systemd_looks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = begun(tmp_path / "my run")
-    environment = {"XDG_CONFIG_HOME": str(tmp_path / "config")}
-    result = CliRunner().invoke(cli, ["unit", str(run.path), "--install"], env=environment)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    result = CliRunner().invoke(cli, ["unit", str(run.path), "--install"])
     assert result.exit_code == 0, result.output
     assert (tmp_path / "config" / "systemd" / "user" / "gossip-my-run.service").read_text() == unit_text(run)
     assert "systemctl --user enable --now gossip-my-run.service" in result.output

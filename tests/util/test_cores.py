@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -81,3 +82,14 @@ def test_more_nodes_than_cores_have_one_each(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(limits, "available_cores", lambda: 1)
     with Cores("auto", NAME) as mine, another_node():
         assert mine.threads() == 1
+
+
+def test_without_proc_nodes_are_known_by_their_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on macOS, where each node would take all cores."""
+    commands = (["/env/Python", "-m", "gossip", "node"], ["python3", "/env/gossip", "node", "--join", "-"])
+    others = (["python3", "-m", "gossip", "board"], ["time", "gossip", "node"], None)
+    processes = [SimpleNamespace(pid=-1, info={"cmdline": words}) for words in (*commands, *others)]
+    monkeypatch.setattr("psutil.process_iter", lambda names: processes)
+    monkeypatch.setattr(limits, "_OWN_NAME", tmp_path / "proc/self/comm")
+    with Cores("auto", NAME) as mine:
+        assert mine.threads() == 2

@@ -51,7 +51,6 @@ class NodeProcess:
         *,
         cores: float,
         traffic_log: TrafficLog,
-        root: Path,
         launch: Launch,
         is_patient: bool = True,
     ) -> None:
@@ -70,13 +69,14 @@ class NodeProcess:
         command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
         command += launch.options
         command += ["--join", "-"] if run.ticket else []
+        self._meter = Meter(run_dir)
         self._process = processes.start(run.id, command, self._log, threads=max(1, round(cores)), own_session=True)
         self.pid = self._process.pid
         process = psutil.Process(self.pid)
         limit_cores(process, cores)
         if launch.has_lowest_priority:
             set_lowest_priority(process)
-        self._throttle, self._meter = CpuThrottle(process, cores), Meter(process, root)
+        self._throttle = CpuThrottle(process, cores)
         if run.ticket:  # through standard input, so that no list of processes shows it
             tell(self._process, run.ticket.encode())
 
@@ -103,6 +103,9 @@ class NodeProcess:
         if self.why_left and time.monotonic() > self._end_at:
             self._process.kill()
 
+    def on_exit(self) -> None:
+        self._traffic_log.add(self._meter.close(), date.today())
+
     def throttle(self) -> float:
         """Keep it to its share of the cores. Returns in how many seconds that is due again."""
         return self._throttle.poll(time.monotonic())
@@ -113,7 +116,7 @@ class NodeProcess:
             self.why_left, self._end_at = why, time.monotonic() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # it has just ended; the latter on macOS
                 os.killpg(self.pid, signal.SIGTERM)  # and its compiler processes
 
     def per_s(self) -> float:

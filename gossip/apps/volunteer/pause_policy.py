@@ -52,7 +52,7 @@ class PausePolicy:
         self._system = buses[0]
         self._presence = Presence(root, runtime, *buses)
         self._say, self._said = say, set[str]()
-        self._spent_until = datetime.min
+        self._spent_until: datetime | None = None  # the end of the period whose cap is reached
 
     def pause_reason(self, now: datetime, per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:
         """None if the node may train. now: local time. per_s: its traffic, bytes/s. is_running: whether it runs now."""
@@ -75,11 +75,12 @@ class PausePolicy:
         if cap is None:
             return None
         ahead = max(per_s * STOP_S, cap.bytes * (SPARE if is_running else BEGIN))
-        if now >= self._spent_until and self._traffic_log.of(cap.period, now.date()).both + ahead >= cap.bytes:
-            self._spent_until = cap.next_begin(now.date())
-        if now >= self._spent_until:
+        period_end = cap.next_begin(now.date())
+        if self._traffic_log.of(cap.period, now.date()).both + ahead >= cap.bytes:
+            self._spent_until = period_end
+        if self._spent_until != period_end:  # also where the clock was set back from a wrong date
             return None
-        return Pause(f"the traffic cap for the {cap.period} is reached", f"{self._spent_until:%d %B}")
+        return Pause(f"the traffic cap for the {cap.period} is reached", f"{period_end:%d %B}")
 
     def _by_power(self) -> Pause | None:
         is_on_battery = on_battery(self._root)

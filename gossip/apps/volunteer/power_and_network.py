@@ -5,8 +5,11 @@ Each question is one function, which reads files or calls a bus. None means that
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
+
+import psutil
 
 from gossip.apps.volunteer.dbus import Call, get
 
@@ -20,6 +23,9 @@ FULL_REPORTS = 5
 
 def on_battery(root: Path) -> bool | None:
     """Whether the machine runs on its battery. root: where sys is mounted."""
+    if sys.platform == "darwin":
+        battery = psutil.sensors_battery()
+        return battery is not None and not battery.power_plugged
     folder = root / "sys/class/power_supply"
     if not folder.is_dir():
         return None
@@ -43,17 +49,6 @@ def is_metered(call: Call) -> bool | None:
 def is_full(queues_s: Sequence[float]) -> bool:
     """Whether other traffic saturates our connection. queues_s: queueing delay in the last FULL_REPORTS reports."""
     return len(queues_s) >= FULL_REPORTS and min(queues_s) >= FULL_S
-
-
-def bytes_of_all(root: Path) -> int:
-    """What all programs of this machine have sent and received since it started, as its network devices count it."""
-    total = 0
-    for line in _text(root / "proc/net/dev").splitlines()[2:]:
-        name, _, counters = line.partition(":")
-        if name.strip() != "lo":
-            received, sent = (int(counters.split()[column]) for column in (0, 8))
-            total += received + sent
-    return total
 
 
 def _word(path: Path) -> str:

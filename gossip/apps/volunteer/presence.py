@@ -7,31 +7,59 @@ keyboard and mouse, but none of these sources is there on every machine.
 from __future__ import annotations
 
 import contextlib
+import re
+import subprocess
+import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 from gossip.apps.volunteer.dbus import Call, get
-from gossip.apps.volunteer.wayland import IdleNotice, displays
+from gossip.apps.volunteer.wayland import IdleNotice
 from gossip.apps.volunteer.x11 import since_x_input
 
 IDLE_AFTER_S = 300.0  # without input: as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
 IN_USE = 0.0
+TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # in /dev; the last are those of macOS
+IOREG = ("/usr/sbin/ioreg", "-r", "-c", "IOHIDSystem", "-d", "1")
 
 
-def since_typing(root: Path, now: float) -> float | None:
-    """At a terminal, ssh included. now: unix seconds.
+class Terminals:
+    """Input at any terminal, ssh included.
 
     The kernel notes when a program has last read from a terminal: at once after 8 s of silence, then every 8 s
-    (tty_update_time in drivers/tty/tty_io.c).
+    (tty_update_time in drivers/tty/tty_io.c). That is a time of day, so it is compared with the wall clock only when it
+    is new, and ages by the monotonic clock from then on.
     """
-    times = []
-    for pattern in ("pts/[0-9]*", "tty[1-9]*"):
-        for terminal in (root / "dev").glob(pattern):
+
+    def __init__(self, root: Path) -> None:
+        """root: where dev is."""
+        self._folder = root / "dev"
+        self._seen: dict[Path, tuple[float, float, float]] = {}  # (access time, its age when first seen, when that was)
+
+    def since_input(self, now: float) -> float | None:
+        """now: unix seconds."""
+        before, self._seen, at = self._seen, {}, time.monotonic()
+        for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
-                times.append(terminal.stat().st_atime)
-    return max(0.0, now - max(times)) if times else None
+                read_at, known = terminal.stat().st_atime, before.get(terminal)
+                self._seen[terminal] = (
+                    known if known and known[0] == read_at else (read_at, max(0.0, now - read_at), at)
+                )
+        return min((age_s + (at - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
+
+
+def since_mac_input() -> float | None:
+    """On macOS, whose I/O registry has it in nanoseconds."""
+    if sys.platform != "darwin":
+        return None
+    try:
+        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=1, check=False).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return min((int(ns) / 1e9 for ns in re.findall(rb'"HIDIdleTime" = (\d+)', listed)), default=None)
 
 
 def since_gnome_input(call: Call) -> float | None:
@@ -56,7 +84,7 @@ def since_idle_hint(call: Call, now: float) -> float | None:
                 )
                 if kind in ("x11", "wayland", "mir") and since_us:
                     # It has called itself idle only after some minutes without input.
-                    found.append(now - since_us / 1e6 + IDLE_AFTER_S if is_idle else IN_USE)
+                    found.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IN_USE)
     return min(found, default=None)
 
 
@@ -65,7 +93,8 @@ class Presence:
 
     def __init__(self, root: Path, runtime: Path, system: Call, session: Call) -> None:
         """root: where dev and tmp are. runtime: the user's folder of sockets. system, session: the two buses."""
-        self._root, self._runtime, self._system, self._session = root, runtime, system, session
+        self._root, self._system, self._session = root, system, session
+        self._terminals = Terminals(root)
         self._notice = IdleNotice(runtime, IDLE_AFTER_S)
         self.sees_desktop = False  # whether any source reports keyboard and mouse input
 
@@ -73,12 +102,13 @@ class Presence:
         """Seconds; None where nothing here can tell. now: unix seconds."""
         desktop = self._since_desktop_input(now)
         self.sees_desktop = desktop is not None
-        known = [each for each in (since_typing(self._root, now), desktop) if each is not None]
+        known = [each for each in (self._terminals.since_input(now), desktop) if each is not None]
         return min(known, default=None)
 
     def _since_desktop_input(self, now: float) -> float | None:
         """By the most exact source that answers: the hint comes last, since a desktop may forget to take it back."""
         sources: tuple[Callable[[], float | None], ...] = (
+            since_mac_input,
             lambda: since_gnome_input(self._session),
             self._notice.since_input,
             self._since_x_input,
@@ -88,4 +118,4 @@ class Presence:
 
     def _since_x_input(self) -> float | None:
         """Not under Wayland: the X server there sees only what is typed into X programs."""
-        return None if displays(self._runtime) else since_x_input(self._root / "tmp/.X11-unix")
+        return None if self._notice.has_compositor else since_x_input(self._root / "tmp/.X11-unix")

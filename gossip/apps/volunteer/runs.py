@@ -40,17 +40,22 @@ class OpenRun:
     is_over: bool = False  # for this machine: it has ended, or its owner has banned us
 
 
-def offered(address: str, key: str = "", say: Callable[[str], None] | None = None) -> list[OpenRun]:
+def offered(
+    address: str,
+    key: str = "",
+    say: Callable[[str], None] | None = None,
+    on_received: Callable[[int], object] = lambda count: None,
+) -> list[OpenRun]:
     """What a directory lists, or the one that a ticket names. Raises GossipError, one sentence.
 
     address: a directory's, or its folder, or a ticket. Runs to which each member brings data of its own are left
-    out. say: is told of entries that cannot be trusted.
+    out. say: is told of entries that cannot be trusted. on_received: as for `trainings`.
     """
     if not is_directory(address):
         swarm = parse_ticket(address).swarm_id.hex()
         return [OpenRun(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
     found, now = [], time.time()
-    for entry in trainings(address, key, say):
+    for entry in trainings(address, key, say, on_received=on_received):
         saved = hours_saved(entry, now, HOURS)
         with contextlib.suppress(NetworkError):  # a damaged ticket: its owner's mistake, and no reason to stop here
             if not entry.needs_own_data:  # also one that is overdue: with fewer members it takes longer

@@ -7,15 +7,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from datetime import date, datetime, timedelta
-from pathlib import Path
+from datetime import date, datetime
 from typing import Protocol
 
 from gossip.apps.directory.client import is_url
 from gossip.apps.directory.contacts import REFRESH_S
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
 from gossip.apps.volunteer.pause_policy import Pause, PausePolicy
-from gossip.apps.volunteer.power_and_network import bytes_of_all, is_full
+from gossip.apps.volunteer.power_and_network import is_full
 from gossip.apps.volunteer.rendezvous import by_other_members, is_as_published, report
 from gossip.apps.volunteer.runs import OpenRun, RunStore, choose, is_directory, offered, room_missing, source_of
 from gossip.apps.volunteer.status import State, VolunteerStatus
@@ -34,7 +33,8 @@ BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0  # before a run that failed is tried aga
 UNLISTED_TRIES = 12  # these take some hours; then a run has probably ended while we were away
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
 REPORT_AFTER_S = 20.0  # from a node's start: by then it has found out whether others can dial it
-REPORT_BYTES = Used(3_000, 12_000)  # of one report to the directory, with a TLS handshake; a generous guess
+REPORT_BYTES = Used(3_000, 12_000)  # of one request to the directory, with a TLS handshake; a generous guess
+HEADERS_SHARE = 0.05  # of a download: packet headers, and at most as much for acknowledgements
 SLOW_S = 60.0  # of joining, after which the user is told why it may take long
 NO_PAUSE = Pause("", "")
 
@@ -59,22 +59,21 @@ class Supervisor:
         *,
         share: float = 1.0,
         key: str = "",
-        root: Path = Path("/"),
         launch: Launch,
         on_round: Callable[[Supervisor], object] = lambda supervisor: None,
     ) -> None:
-        """address: a directory's, or a ticket. key: the directory's. share: of the cores. root: where proc is mounted.
+        """address: a directory's, or a ticket. key: the directory's. share: of the cores.
 
         on_round: called after each poll.
         """
         self._address, self._key, self._store = address, key, store
         self._policy, self._traffic_log = policy, traffic_log
-        self._console, self._root, self._launch, self._on_round = console, root, launch, on_round
+        self._console, self._launch, self._on_round = console, launch, on_round
         self._cores = share * available_cores()
         self._processes = AttachedProcesses()
         self.node: NodeProcess | None = None
         self._before: NodeProcess | None = None  # the previous node
-        self._pause, self._pause_until = NO_PAUSE, datetime.min
+        self._wait_why, self._wait_until = "", 0.0  # monotonic
         self._failures: dict[str, tuple[int, float]] = {}  # by run: how many, and when to try again
         self._report_at = 0.0
         self._has_read = False  # the directory has answered once, so its address is right
@@ -104,6 +103,7 @@ class Supervisor:
     # -- Four times a second ---------------------------------------------------------------------------
 
     def _poll(self) -> None:
+        time.tzset()  # a laptop changes its time zone while we run
         now, node = datetime.now(), self.node
         pause = Pause("you stopped it", "you start it again") if self._is_ended else self._pause_reason(now)
         if node is not None:
@@ -116,7 +116,7 @@ class Supervisor:
             self._report(node)
         elif pause is None:
             self._begin()
-            pause = self._backoff(now)
+            pause = self._backoff()
         if self.node is not None:
             self._show(self.node.state)
         elif pause is not None:
@@ -138,14 +138,16 @@ class Supervisor:
 
     def _pause_reason(self, now: datetime) -> Pause | None:
         per_s = self.node.per_s() if self.node else 0.0
-        return self._policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff(now)
+        return self._policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
 
-    def _backoff(self, now: datetime) -> Pause | None:
-        return self._pause if now < self._pause_until else None
+    def _backoff(self) -> Pause | None:
+        left_s = self._wait_until - time.monotonic()
+        if left_s <= 0:
+            return None
+        return Pause(self._wait_why, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
     def _wait(self, why: str, seconds: float = RETRY_S) -> None:
-        self._pause_until = datetime.now() + timedelta(seconds=seconds)
-        self._pause = Pause(why, f"{self._pause_until:%H:%M}")
+        self._wait_why, self._wait_until = why, time.monotonic() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the figures of the current node, or else of the previous one."""
@@ -178,7 +180,6 @@ class Supervisor:
             self._store.path_of(run),
             cores=self._cores,
             traffic_log=self._traffic_log,
-            root=self._root,
             launch=self._launch,
             is_patient=bool(run.ticket) or run.id in self._failures,
         )
@@ -190,9 +191,9 @@ class Supervisor:
             return known[0]
         if is_directory(self._address):
             self._show("looking")
-        before = bytes_of_all(self._root)
+        received: list[int] = []
         try:
-            found = offered(self._address, self._key, self._console.say)
+            found = offered(self._address, self._key, self._console.say, received.append)
         except GossipError as error:
             if not (begun or self._has_read):
                 raise
@@ -201,7 +202,7 @@ class Supervisor:
             self._wait(str(error))
             return None
         finally:  # a list of thousands has megabytes
-            self._traffic_log.add(Used(0, bytes_of_all(self._root) - before), date.today())
+            self._count_download(sum(received))
         self._has_read = True
         now, over = time.monotonic(), {each.id for each in begun if each.is_over}
         known = [each for each in found if each.id not in over]
@@ -226,6 +227,11 @@ class Supervisor:
                 self._console.show(VolunteerStatus(state="over", title=found[0].title))
             self.end()
         return None
+
+    def _count_download(self, size: int) -> None:
+        if size:
+            headers = round(size * HEADERS_SHARE)
+            self._traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
 
     def _unlisted(self, begun: list[OpenRun]) -> OpenRun | None:
         """One that is due for another try although no directory lists it: its members may well go on."""
@@ -264,6 +270,7 @@ class Supervisor:
         assert self.node is not None
         node, self.node = self.node, None
         self._before = node
+        node.on_exit()
         if node.why_left == WRONG_EXPERIMENT:
             self._store.forget_unless_trained(node.run)
             self._on_failure(node)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import time
 from collections import deque
@@ -10,12 +11,10 @@ from datetime import date, datetime, timedelta
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-import psutil
-
-from gossip.apps.volunteer.power_and_network import bytes_of_all
 from gossip.errors import SpecError
 from gossip.history import Event
 from gossip.observe import strict_json, write_atomically
+from gossip.runs.early_traffic import EarlyTraffic
 from gossip.spec.units import bytes_of
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
@@ -78,8 +77,9 @@ class TrafficLog:
         self._days: dict[str, Used] = {}
         try:
             known = json.loads(path.read_text(encoding="utf-8"))
-            self._days = {
-                str(date.fromisoformat(day)): Used(int(sent), int(received)) for day, (sent, received) in known.items()
+            self._days = {  # version 0.3.0 may have left a negative count
+                str(date.fromisoformat(day)): Used(max(0, int(sent)), max(0, int(received)))
+                for day, (sent, received) in known.items()
             }
         except FileNotFoundError:
             pass
@@ -114,14 +114,14 @@ class TrafficLog:
 
 
 class Meter:
-    """Counts what one node sends and receives."""
+    """Counts what one node sends and receives, by the node's own figures: network devices count other programs, too."""
 
-    def __init__(self, process: psutil.Process, root: Path) -> None:
-        """root: where proc is mounted."""
-        self._process, self._root = process, root
-        self._all_before = bytes_of_all(root)
+    def __init__(self, run_dir: Path) -> None:
+        """Made before the node starts. run_dir: the node's folder."""
+        self._early = EarlyTraffic(run_dir)
+        self._early.request()
         self._counted, self._has_status = Used(), False
-        self._recent: deque[tuple[float, int]] = deque(maxlen=5)  # (when, bytes since the one before)
+        self._recent: deque[tuple[float, float, int]] = deque(maxlen=5)  # (unix time, monotonic time, new bytes)
 
     def on_event(self, event: Event) -> Used:
         """The traffic since the previous event."""
@@ -129,30 +129,34 @@ class Meter:
             self._counted = Used()
         if "line_sent" not in event:
             return Used()
-        self._has_status = True
-        now = Used(event["line_sent"], event["line_received"])
-        new = Used(max(0, now.sent - self._counted.sent), max(0, now.received - self._counted.received))
-        self._counted = Used(max(now.sent, self._counted.sent), max(now.received, self._counted.received))
-        self._recent.append((float(event["t"]), new.both))
-        return new
+        if not self._has_status:
+            self._has_status = True
+            self._early.end()
+        return self._count(Used(event["line_sent"], event["line_received"]), float(event["t"]))
 
     def poll(self) -> Used:
-        """The new traffic while a node prepares, when it downloads data but reports nothing yet.
+        """The new traffic while a node prepares, when it downloads data but writes no events yet."""
+        return Used() if self._has_status else self._count(Used(*self._early.read()), time.time())
 
-        Estimated as what the node writes, but no more than this machine's network devices have counted.
-        """
-        if self._has_status:
-            return Used()
-        with contextlib.suppress(psutil.Error, AttributeError, NotImplementedError):  # it has ended; no Linux
-            written = self._process.io_counters().write_chars
-            most = min(written, bytes_of_all(self._root) - self._all_before)
-            new = Used(0, max(0, most - self._counted.received))
-            self._counted = self._counted.and_also(new)
-            self._recent.append((time.time(), new.both))
-            return new
-        return Used()
+    def close(self) -> Used:
+        """The last traffic of a node that has ended."""
+        last = self.poll()
+        self._early.end()
+        return last
+
+    def _count(self, total: Used, at: float) -> Used:
+        new = Used(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
+        self._counted = self._counted.and_also(new)
+        self._recent.append((at, time.monotonic(), new.both))
+        return new
 
     def per_s(self) -> float:
-        """The highest recent rate, in bytes per second."""
-        pairs = zip(self._recent, list(self._recent)[1:], strict=False)
-        return max((new / max(0.1, at - before) for (before, _), (at, new) in pairs), default=0.0)
+        """The highest recent rate, in bytes per second.
+
+        Of two clocks the longer interval counts: events may be read in a burst, and the wall clock may be set back.
+        """
+        rates = (
+            new / max(0.1, at - at_before, read - read_before)
+            for (at_before, read_before, _), (at, read, new) in itertools.pairwise(self._recent)
+        )
+        return max(rates, default=0.0)

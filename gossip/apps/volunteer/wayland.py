@@ -9,17 +9,32 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
+import time
 from pathlib import Path
 
 DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # ids of our objects; the first one is given
 NAMES = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
-ANSWER_WITHIN_S = 0.3
+ANSWER_WITHIN_S = 0.3  # a later answer is read at a later call
+# KWin's socket exists before KWin serves it. Somebody has just logged in then, so silence counts as use for so long.
+START_S = 60.0
 MESSAGES_BYTES_MAX = 1 << 16
 
 
-def displays(runtime: Path) -> list[Path]:
-    """The sockets of the user's compositors."""
-    return sorted(path for path in runtime.glob("wayland-[0-9]*") if path.is_socket())
+Socket = tuple[Path, int]  # a path, and when it was made (ns): after the next login another compositor has that path
+
+
+def _sockets(runtime: Path) -> list[Socket]:
+    """Those of the user's compositors."""
+    found = []
+    for path in sorted(runtime.glob("wayland-[0-9]*")):
+        with contextlib.suppress(OSError):  # deleted meanwhile
+            if path.is_socket():
+                found.append((path, path.stat().st_mtime_ns))
+    return found
+
+
+class _RefusedError(Exception):
+    """The compositor has answered, and does not tell of idleness."""
 
 
 class IdleNotice:
@@ -29,7 +44,12 @@ class IdleNotice:
         """runtime: the user's folder of sockets. after_s: how long without input counts as idle."""
         self._runtime, self._after_s = runtime, after_s
         self._socket: socket.socket | None = None
-        self._refused: set[str] = set()  # compositors that do not tell
+        self._refused: set[Socket] = set()  # compositors that do not tell
+
+    @property
+    def has_compositor(self) -> bool:
+        """Whether one ran at the last call of `since_input`. A socket alone may be left over from a crash."""
+        return self._socket is not None or bool(self._refused)
 
     def since_input(self) -> float | None:
         """Seconds, as far as is known: 0 or `after_s`. None where no compositor tells."""
@@ -37,37 +57,56 @@ class IdleNotice:
             if self._socket is None and not self._connect():
                 return None
             assert self._socket is not None
-            self._socket.setblocking(False)
-            with contextlib.suppress(BlockingIOError):
+            with contextlib.suppress(BlockingIOError, TimeoutError):
                 while True:
                     self._read()
-        except (OSError, EOFError, struct.error):
+            self._socket.setblocking(False)
+        except (_RefusedError, struct.error):
+            self._refused.add(self._display)
             self._close()
+            return None
+        except (OSError, EOFError):
+            self._close()
+            return None
+        if not self._is_synced and time.monotonic() > self._connected_at + START_S:
             return None
         return self._after_s if self._is_idle else 0.0
 
     def _connect(self) -> bool:
-        """False where there is no compositor to ask. Raises OSError, EOFError."""
-        display = next((path for path in displays(self._runtime) if path.name not in self._refused), None)
-        if display is None:
-            return False
-        self._refused.add(display.name)  # until it has answered
-        self._unread, self._is_idle, self._is_synced = b"", False, False
-        self._names: dict[int, tuple[int, str]] = {}  # of the globals that we need: (name, interface), by our id
+        """False where there is no compositor to ask. Raises OSError."""
+        displays = _sockets(self._runtime)
+        self._refused &= set(displays)
+        for display in displays:
+            if display not in self._refused and self._open(display[0]):
+                self._display, self._connected_at = display, time.monotonic()
+                self._unread, self._is_idle, self._is_synced = b"", False, False
+                self._names: dict[
+                    int, tuple[int, str]
+                ] = {}  # of the globals that we need: (name, interface), by our id
+                self._send(DISPLAY, 1, REGISTRY)  # get_registry
+                self._send(DISPLAY, 0, SYNCED)  # sync: answered once all globals are named
+                return True
+        return False
+
+    def _open(self, path: Path) -> bool:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(ANSWER_WITHIN_S)
-        self._socket.connect(str(display))
-        self._send(DISPLAY, 1, REGISTRY)  # get_registry
-        self._send(DISPLAY, 0, SYNCED)  # sync: answered once all globals are named
-        while not self._is_synced:
-            self._read()
+        try:
+            self._socket.connect(str(path))
+        except OSError:
+            self._close()
+        return self._socket is not None
+
+    def _subscribe(self) -> None:
+        """Once all globals are named. Raises _RefusedError, OSError."""
+        assert self._socket is not None
         if len(self._names) < len(NAMES):
-            raise EOFError("it does not tell of idleness")
+            raise _RefusedError
         for number, (name, interface) in self._names.items():
             self._send(REGISTRY, 0, name, interface, 1, number)  # bind
         self._send(NOTIFIER, 1, NOTICE, int(self._after_s * 1000), SEAT)  # get_idle_notification
-        self._refused.remove(display.name)
-        return True
+        self._is_synced = True
+        self._socket.setblocking(False)
 
     def _send(self, target: int, opcode: int, *values: int | str) -> None:
         assert self._socket is not None
@@ -81,7 +120,7 @@ class IdleNotice:
         self._socket.sendall(struct.pack("=II", target, (8 + len(body)) << 16 | opcode) + body)
 
     def _read(self) -> None:
-        """Take what has come. Raises BlockingIOError, EOFError."""
+        """Take what has come. Raises OSError, EOFError, _RefusedError."""
         assert self._socket is not None
         data = self._socket.recv(MESSAGES_BYTES_MAX)
         if not data:
@@ -97,14 +136,14 @@ class IdleNotice:
 
     def _on_message(self, sender: int, opcode: int, body: bytes) -> None:
         if sender == DISPLAY and opcode == 0:
-            raise EOFError("the compositor refuses")
+            raise _RefusedError
         if sender == REGISTRY and opcode == 0:  # global: name, interface, version
             name, length = struct.unpack_from("=II", body)
             interface = body[8 : 7 + length].decode(errors="replace")
             if interface in NAMES:
                 self._names.setdefault(NAMES[interface], (name, interface))
         elif sender == SYNCED:
-            self._is_synced = True
+            self._subscribe()
         elif sender == NOTICE:
             self._is_idle = opcode == 0  # idled, or else resumed
 

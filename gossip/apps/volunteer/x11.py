@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import socket
 import struct
 from pathlib import Path
@@ -14,12 +15,19 @@ COOKIE = b"MIT-MAGIC-COOKIE-1"
 
 
 def since_x_input(folder: Path) -> float | None:
-    """Seconds; None where no X server tells. folder: of the servers' sockets, one for each display."""
-    for display in sorted(folder.glob("X[0-9]*")):
+    """Seconds, from the first X server that tells, $DISPLAY before the others; None where none does.
+
+    folder: of the servers' sockets, one for each display.
+    """
+    own = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
+    own_name = f"X{own[1]}" if own else ""
+    for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != own_name, path.name)):
         with contextlib.suppress(OSError, EOFError, struct.error), socket.socket(socket.AF_UNIX) as server:
             server.settimeout(ANSWER_WITHIN_S)
             server.connect(str(display))
-            return _ask(server, cookie_for(display.name[1:].encode(), _authority()))
+            since_s = _ask(server, cookie_for(display.name[1:].encode(), _authority()))
+            if since_s is not None:
+                return since_s
     return None
 
 

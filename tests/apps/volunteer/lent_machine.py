@@ -46,13 +46,6 @@ def supply(root: Path, name: str, **properties: str) -> None:
         (folder / key).write_text(f"{value}\n")
 
 
-def devices(root: Path, **counters: tuple[int, int]) -> None:
-    """What each network device has received and sent."""
-    lines = [f"{name}: {received} 1 0 0 0 0 0 0 {sent} 1 0 0 0 0 0 0" for name, (received, sent) in counters.items()]
-    (root / "proc/net").mkdir(parents=True, exist_ok=True)
-    (root / "proc/net/dev").write_text("\n".join(["Inter-| Receive", " face |bytes", *lines]) + "\n")
-
-
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
     """Add a run to a directory, as an owner signs it."""
     known = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}

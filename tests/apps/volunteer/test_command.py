@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
@@ -16,8 +17,18 @@ from click.testing import CliRunner, Result
 from gossip.cli import cli
 from gossip.deploy.systemd import VOLUNTEER_UNIT
 from gossip.errors import GossipError
+from gossip.identity.person import NodeNumber, Person
 from gossip.net.tickets import mint
 from gossip.runs.folder import RunLock
+
+
+@pytest.fixture(autouse=True)
+def sysctls(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A kernel that allows user namespaces, whatever this machine's does."""
+    folder = tmp_path_factory.mktemp("sysctls")
+    (folder / "kernel").mkdir()
+    monkeypatch.setattr("gossip.deploy.systemd.SYSCTLS", folder)
+    return folder
 
 
 class Home:
@@ -120,3 +131,57 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     if "Failed to initialize manager" in verified.stderr:
         pytest.skip(verified.stderr)
     assert (verified.returncode, verified.stderr) == (0, "")
+
+
+def installed(home: Home, *words: str) -> tuple[list[str], str]:
+    """The lines of the unit, and what was printed."""
+    result = home.type("https://host.example/", "--install", *words)
+    assert result.exit_code == 0, result.output
+    return (home.units / VOLUNTEER_UNIT).read_text().splitlines(), result.output
+
+
+def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also from one that is made later. The sandbox lets it write only to the folders that the unit lists."""
+    home = Home(tmp_path)
+    lines, _ = installed(home)
+    (writable,) = [line.partition("=")[2].split() for line in lines if line.startswith("ReadWritePaths=")]
+    assert f"Environment=XDG_CONFIG_HOME={tmp_path}/config" in lines
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    before = set(tmp_path.rglob("*"))
+    NodeNumber(Person.new(), bytes(8)).release()
+    (written,) = set(tmp_path.rglob("*")) - before
+    assert str(written.parent) in writable
+
+
+def test_installed_it_has_the_priority_that_was_asked_for(tmp_path: Path) -> None:
+    """An idle unit yields only to the other units of its own slice, so it must be beside app.slice."""
+    lines, _ = installed(Home(tmp_path))
+    assert "Slice=-.slice" in lines and [line for line in lines if "CPUWeight=" in line][-1] == "CPUWeight=idle"
+    lines, _ = installed(Home(tmp_path), "--priority", "normal")
+    assert not [line for line in lines if line.startswith(("Slice=", "CPUWeight=", "IOWeight="))]
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
+    """As on Ubuntu 24.04. The user is told what that costs."""
+    (sysctls / "kernel/apparmor_restrict_unprivileged_userns").write_text(f"{is_restricted:d}\n")
+    lines, output = installed(Home(tmp_path))
+    assert any(line.startswith(("Private", "Protect", "ReadWrite", "Inaccessible")) for line in lines) != is_restricted
+    assert "NoNewPrivileges=yes" in lines
+    assert ("kernel.apparmor_restrict_unprivileged_userns=1" in output) == is_restricted
+
+
+def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
+    """Everybody can read a unit. But without the proxy, the service may reach no directory."""
+    home = Home(tmp_path)
+    home.environment["https_proxy"] = "http://user:hunter2@proxy.invalid:3128"
+    lines, output = installed(home)
+    assert "the proxy proxy.invalid:3128" in output and "hunter2" not in output + "".join(lines)
+
+
+@pytest.mark.parametrize("words", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
+def test_nothing_is_installed_on_macos(tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.deploy.systemd.sys", SimpleNamespace(platform="darwin"))
+    found = CliRunner().invoke(cli, [*words, "--install"], env=Home(tmp_path).environment).exception
+    assert isinstance(found, GossipError) and "needs Linux with systemd, and this is macOS" in str(found)
+    assert not list(tmp_path.iterdir())

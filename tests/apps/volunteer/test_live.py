@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Callable, Iterator
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from gossip.apps.volunteer.runs import OpenRun, RunStore
 from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.apps.volunteer.supervisor import Supervisor
 from gossip.apps.volunteer.traffic import TrafficLog
+from gossip.process.attached import AttachedProcesses
 from gossip.runs.swarmfile import read_swarm_file
 
 pytestmark = pytest.mark.slow
@@ -120,6 +122,17 @@ def test_members_keep_a_run_within_reach(start: Start, tmp_path: Path) -> None:
     assert read_swarm_file(run).key in [each.key for each in contacts(address, told["id"])]
 
 
+def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
+    """It writes none while it downloads data. Here they are never read."""
+    run, traffic_log = OpenRun(id="run", title="", ticket=begin(start, tmp_path)), TrafficLog(tmp_path / "traffic.json")
+    processes, launch = AttachedProcesses(), Launch(("--listen", LOOPBACK), False, PACED)
+    try:
+        node = NodeProcess(run, processes, tmp_path / "run", cores=1, traffic_log=traffic_log, launch=launch)
+        wait_until(lambda: node.poll() or all(traffic_log.of("month", date.today())), 60.0, "bytes in both directions")
+    finally:
+        processes.kill()
+
+
 class Person:
     """Sits at the machine and plays a story of steps: (condition, what to do once it holds)."""
 
@@ -162,7 +175,7 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
     def supervise(person: Person) -> None:
         traffic_log, launch = TrafficLog(tmp_path / "traffic.json"), Launch(("--listen", LOOPBACK), False, PACED)
         policy = PausePolicy(Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (nobody, nobody), person.say)
-        Supervisor(ticket, store, policy, traffic_log, person, root=tmp_path, launch=launch, on_round=person.poll).run()
+        Supervisor(ticket, store, policy, traffic_log, person, launch=launch, on_round=person.poll).run()
         assert not person.story and person.shown[-1].state == "over"
 
     terminal(tmp_path, "pts/0", 900)

@@ -83,3 +83,9 @@ def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: f
     assert machine.pause(is_running=False) == pause, "nor does it begin again for the little that is left"
     assert machine.pause(datetime(2027, 1, 1), is_running=False) is None
     assert Machine(tmp_path, traffic=cap).pause(is_running=False), "nor after a restart"
+
+
+def test_a_cap_that_was_reached_on_a_wrong_date_ends_with_that_date(tmp_path: Path) -> None:
+    machine, wrong = Machine(tmp_path, traffic=cap_of("5MB/day")), NOW.replace(year=2036)
+    machine.traffic_log.add(Used(0, 5_000_000), wrong.date())
+    assert machine.pause(wrong) and machine.pause(NOW) is None

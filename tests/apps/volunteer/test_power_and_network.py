@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
-from lent_machine import bus, devices, nobody, supply
+import psutil
+import pytest
+from lent_machine import bus, nobody, supply
 
-from gossip.apps.volunteer.power_and_network import bytes_of_all, is_full, is_metered, on_battery
+from gossip.apps.volunteer.power_and_network import is_full, is_metered, on_battery
 
 
 def test_a_laptop_on_its_battery(tmp_path: Path) -> None:
@@ -35,8 +39,9 @@ def test_a_connection_that_other_traffic_saturates() -> None:
     assert not is_full([0.7])
 
 
-def test_the_machines_traffic_is_that_of_its_devices(tmp_path: Path) -> None:
-    """Not what its programs say to each other."""
-    assert bytes_of_all(tmp_path) == 0
-    devices(tmp_path, lo=(1_000_000, 1_000_000), wlan0=(300, 40), eth0=(2, 0))
-    assert bytes_of_all(tmp_path) == 342
+def test_a_mac_on_its_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has no /sys. One without a battery is always plugged in."""
+    monkeypatch.setattr(sys, "platform", "darwin")
+    batteries = iter([SimpleNamespace(power_plugged=False), SimpleNamespace(power_plugged=True), None])
+    monkeypatch.setattr(psutil, "sensors_battery", lambda: next(batteries))
+    assert [on_battery(tmp_path) for _ in range(3)] == [True, False, False]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
 import socket
 import struct
@@ -17,9 +19,9 @@ from lent_machine import bus, nobody, terminal
 from gossip.apps.volunteer.presence import (
     IDLE_AFTER_S,
     Presence,
+    Terminals,
     since_gnome_input,
     since_idle_hint,
-    since_typing,
 )
 from gossip.apps.volunteer.wayland import IdleNotice
 from gossip.apps.volunteer.x11 import since_x_input
@@ -29,12 +31,33 @@ NOW = 1_800_000_000.0
 
 def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
     """One may work over ssh while the screen is dark."""
-    assert since_typing(tmp_path, NOW) is None
+    assert Terminals(tmp_path).since_input(NOW) is None
     terminal(tmp_path, "tty1", 9_000, NOW)
     terminal(tmp_path, "pts/0", 700, NOW)
     terminal(tmp_path, "pts/12", 2, NOW)
     terminal(tmp_path, "pts/ptmx", 0, NOW)  # no terminal: each program that opens one reads it
-    assert since_typing(tmp_path, NOW) == 2
+    assert Terminals(tmp_path).since_input(NOW) == 2
+
+
+@pytest.mark.parametrize("jump_s", [-3_600, 3_600])
+def test_idle_time_does_not_follow_a_clock_that_is_set(
+    tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    terminal(tmp_path, "pts/0", 10, NOW)
+    presence = Presence(tmp_path, tmp_path, nobody, nobody)
+    for passed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
+        monkeypatch.setattr("time.monotonic", lambda passed_s=passed_s: passed_s)
+        assert presence.since_input(now) == 10 + passed_s
+
+
+def test_a_mac_tells_of_its_terminals_and_its_keyboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal(tmp_path, "ttys003", 40, NOW)
+    terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
+    assert Presence(tmp_path, tmp_path, nobody, nobody).since_input(NOW) == 40
+    monkeypatch.setattr("sys.platform", "darwin")
+    monkeypatch.setattr("gossip.apps.volunteer.presence.IOREG", ("echo", '  |   "HIDIdleTime" = 4500000000'))
+    presence = Presence(tmp_path, tmp_path, nobody, nobody)
+    assert presence.since_input(NOW) == 4.5 and presence.sees_desktop
 
 
 def test_gnome_tells_milliseconds() -> None:
@@ -97,6 +120,30 @@ def test_a_real_x_server_tells(x_display: Path, monkeypatch: pytest.MonkeyPatch)
     assert since_x_input(x_display) is None
 
 
+@pytest.mark.parametrize(("display", "expected"), [("", 1.0), (":2.0", 2.0), (":0", 1.0), ("host:2", 1.0)])
+def test_our_own_display_is_asked_first_and_a_refusal_is_not_the_end(
+    tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """:0 is somebody else's. A socket that a crashed compositor has left does not hide X either."""
+    monkeypatch.setenv("DISPLAY", display)
+    monkeypatch.setattr("gossip.apps.volunteer.x11._ask", lambda server, cookie: int(server.getpeername()[-1]) or None)
+    monkeypatch.chdir(tmp_path)  # a socket's path has at most 107 bytes
+    Path("tmp/.X11-unix").mkdir(parents=True)
+    with contextlib.ExitStack() as stack:
+        for number in range(3):
+            stack.enter_context(listening(Path(f"tmp/.X11-unix/X{number}")))
+        listening(Path("wayland-0")).close()
+        assert Presence(Path(), Path(), nobody, nobody).since_input(NOW) == expected
+
+
+def listening(path: Path) -> socket.socket:
+    server = socket.socket(socket.AF_UNIX)
+    server.bind(str(path))
+    server.listen()
+    server.settimeout(20)
+    return server
+
+
 # -- A Wayland compositor ---------------------------------------------------------------------------
 
 
@@ -136,6 +183,30 @@ def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
         assert asked.endswith(event(5, 1, struct.pack("=III", 6, 300_000, 4)))
         compositor.close()
         assert notice.since_input() is None
+
+
+@pytest.mark.parametrize("has_notifier", [True, False])
+def test_a_compositor_that_answers_late(tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At a login KWin's socket is there before KWin. Only one without the protocol is given up."""
+    monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
+    path, notice = tmp_path / "wayland-0", IdleNotice(tmp_path, 300)
+    with listening(path) as server:
+        assert notice.since_input() == 0 and notice.since_input() == 0
+        with monkeypatch.context() as later:
+            later.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
+            assert notice.since_input() is None
+        with server.accept()[0] as compositor:
+            compositor.sendall(known(7, b"wl_seat") + known(9, b"ext_idle_notifier_v1") * has_notifier + event(3, 0))
+            assert notice.since_input() == (0 if has_notifier else None)
+            if has_notifier:
+                compositor.sendall(event(6, 0))
+            assert notice.since_input() == (300 if has_notifier else None) and notice.has_compositor
+    path.unlink()
+    with listening(path):
+        os.utime(path, (NOW, NOW))
+        notice.since_input()  # finds the old connection closed
+        assert notice.since_input() == 0
+        notice._close()
 
 
 def test_without_a_compositor_there_is_no_answer(tmp_path: Path) -> None:

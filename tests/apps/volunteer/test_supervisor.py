@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
 from collections.abc import Callable
+from datetime import date
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +21,7 @@ from gossip.apps.volunteer.node_process import Launch
 from gossip.apps.volunteer.pause_policy import Limits, PausePolicy
 from gossip.apps.volunteer.runs import OpenRun, RunStore
 from gossip.apps.volunteer.status import VolunteerStatus
-from gossip.apps.volunteer.supervisor import WRONG_EXPERIMENT, Supervisor
+from gossip.apps.volunteer.supervisor import RETRY_S, WRONG_EXPERIMENT, Supervisor
 from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.net.tickets import mint
 from gossip.protocol.run_state.commands import BANNED
@@ -72,9 +76,7 @@ class Scenario:
             if until(supervisor) if until else self.shown[-1].state == "resting":
                 supervisor.end()
 
-        Supervisor(
-            str(self.public), self.folder, policy, traffic_log, self, root=self.home, launch=launch, on_round=poll
-        ).run()
+        Supervisor(str(self.public), self.folder, policy, traffic_log, self, launch=launch, on_round=poll).run()
 
 
 def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
@@ -131,3 +133,59 @@ def test_its_node_comes_after_all_other_programs(tmp_path: Path) -> None:
 
     Scenario(tmp_path).play(then="exec cat", until=note, has_lowest_priority=Launch().has_lowest_priority)
     assert policies[0] == os.SCHED_IDLE
+
+
+def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """killpg raises PermissionError there."""
+    killpg = os.killpg
+
+    def as_on_macos(group: int, number: int) -> None:
+        killpg(group, number)
+        raise PermissionError
+
+    monkeypatch.setattr(os, "killpg", as_on_macos)
+    scenario = Scenario(tmp_path)
+    scenario.play(then="exec cat", until=lambda supervisor: True)
+    assert scenario.shown[-1].state == "leaving"
+
+
+def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
+    """What a volunteer shows at an empty directory, with one of these changes after each poll."""
+    scenario, traffic_log, left = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
+    policy = PausePolicy(Limits(), traffic_log, home, home, (nobody, nobody), scenario.say)
+
+    def poll(supervisor: Supervisor) -> None:
+        (left.pop(0) if left else supervisor.end)()
+
+    Supervisor(address, scenario.folder, policy, traffic_log, scenario, launch=Launch(), on_round=poll).run()
+    return scenario.shown
+
+
+def test_a_wait_lasts_ten_minutes_whatever_the_local_time_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is not cut short by a later local time, and its end is shown in the time zone that holds now."""
+    (tmp_path / "empty").mkdir()
+    try:
+        with monkeypatch.context() as zone:
+            zone.setenv("TZ", "UTC0")
+            began = time.time()
+            moves = [partial(zone.setenv, "TZ", name) for name in ("EAST-5", "WEST+5")]
+            shown = find_no_work(tmp_path, str(tmp_path / "empty"), *moves)
+    finally:
+        time.tzset()
+    assert [status.state for status in shown] == ["looking", "resting", "resting", "resting"]
+    for status, hours in zip(shown[1:], (0, 5, -5), strict=True):
+        ends = range(int(began + RETRY_S) - 1, int(time.time() + RETRY_S) + 2)
+        assert status.until in {time.strftime("%H:%M", time.gmtime(end + 3600 * hours)) for end in ends}
+
+
+def test_a_directory_costs_what_it_has_sent(tmp_path: Path) -> None:
+    """Network devices would not tell: they count other programs too, a VPN's bytes twice, and may vanish."""
+    (tmp_path / "list").write_text("[" + " " * 1_000_000 + "]")
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as server:
+        thread = threading.Thread(target=server.handle_request)
+        thread.start()
+        find_no_work(tmp_path, f"http://127.0.0.1:{server.server_port}")
+        thread.join()
+    assert 1_000_000 < TrafficLog(tmp_path / "traffic.json").of("month", date.today()).received < 1_100_000

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
-from lent_machine import devices
+from processes import wait_until
 
 from gossip.apps.volunteer.traffic import Cap, Meter, TrafficLog, Used, cap_of
 from gossip.errors import SpecError
+from gossip.runs.early_traffic import EarlyTraffic
 
 TODAY = date(2026, 12, 24)
 
@@ -52,7 +51,7 @@ def status(t: float, sent: int, received: int) -> dict[str, Any]:
 
 def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
     """It tells sums; and begins anew when its owner takes the swarm back."""
-    meter = Meter(psutil.Process(), tmp_path)
+    meter = Meter(tmp_path / "run")
     assert meter.on_event(status(1, 100, 1_000)) == Used(100, 1_000)
     assert meter.on_event(status(2, 150, 5_000)) == Used(50, 4_000)
     assert meter.on_event(status(3, 150, 5_000)) == Used(0, 0)
@@ -63,11 +62,33 @@ def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
 
 def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     """Else a data set of gigabytes, begun each evening and never finished, would cost nothing."""
-    devices(tmp_path, eth0=(1_000, 0))
-    meter = Meter(psutil.Process(), tmp_path)
-    devices(tmp_path, eth0=(1_400, 100))
-    assert psutil.Process().io_counters().write_chars > 500 or os.write(os.open(os.devnull, os.O_WRONLY), bytes(500))
-    assert meter.poll() == Used(0, 500) and meter.poll() == Used()
-    assert meter.on_event(status(1, 100, 450)) == Used(100, 0)  # it was less
-    assert meter.on_event(status(2, 100, 700)) == Used(0, 200)
-    assert meter.poll() == Used()
+    meter, totals = Meter(tmp_path / "run"), [0, 0]
+    with EarlyTraffic(tmp_path / "run").reporting(lambda: tuple(totals)):
+        assert meter.poll() == Used()
+        totals[:] = 20, 500
+        assert wait_until(lambda: meter.poll().both, 20.0, "the node's report") == 520
+        assert meter.poll() == Used()
+        assert meter.on_event(status(1, 100, 700)) == Used(80, 200)
+    assert meter.close() == Used() and not list(tmp_path.iterdir())
+
+
+def test_a_node_that_leaves_while_it_downloads_is_counted_to_its_end(tmp_path: Path) -> None:
+    meter = Meter(tmp_path / "run")
+    with EarlyTraffic(tmp_path / "run").reporting(lambda: (1, 9_000)):
+        pass
+    assert meter.close() == Used(1, 9_000)
+
+
+def test_a_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
+    """Version 0.3.0 stored one when a VPN's device vanished."""
+    (tmp_path / "traffic.json").write_text('{"2026-12-23": [5, -7999999000], "2026-12-24": [1, 2]}')
+    assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used(6, 2)
+
+
+def test_a_clock_that_is_set_back_is_no_burst_of_traffic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ten times the rate would count as a reached cap, for the rest of the month."""
+    meter = Meter(tmp_path / "run")
+    for second, unix_s in enumerate((5_000, 5_001, 1_402)):
+        monkeypatch.setattr("time.monotonic", lambda second=second: float(second))
+        meter.on_event(status(unix_s, 0, 1_000 * second))
+    assert meter.per_s() == 1_000

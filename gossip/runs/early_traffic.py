@@ -1,0 +1,65 @@
+"""Tells a supervisor what its node has sent and received before the node writes events, as while it downloads data.
+
+The supervisor makes a file beside the run's folder. The node keeps two numbers in it until the supervisor deletes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+WRITE_EVERY_S = 0.1
+
+
+class EarlyTraffic:
+    """The file of one run folder. Where it cannot be written, traffic is known only from the node's first status on."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir.parent / f"{run_dir.name}.traffic"
+
+    def request(self) -> None:
+        """Before the node starts."""
+        with contextlib.suppress(OSError):
+            self._path.write_bytes(_line((0, 0)))
+
+    def read(self) -> tuple[int, int]:
+        """Bytes sent and received since the node's process began; zeros where that is unknown."""
+        try:
+            sent, received, check = map(int, self._path.read_bytes().split())
+        except (OSError, ValueError):
+            return 0, 0
+        return (sent, received) if check == sent + received else (0, 0)  # else it was read in the middle of a write
+
+    def end(self) -> None:
+        with contextlib.suppress(OSError):
+            self._path.unlink()
+
+    @contextlib.contextmanager
+    def reporting(self, totals: Callable[[], Iterable[int]]) -> Iterator[None]:
+        """The node's side; does nothing unless requested. totals: bytes sent and received; called on another thread."""
+        is_over = threading.Event()
+
+        def report() -> None:
+            with contextlib.suppress(OSError), self._path.open("r+b", buffering=0) as file:
+                written, is_last = b"", False
+                while not is_last and os.fstat(file.fileno()).st_nlink:
+                    is_last = is_over.wait(WRITE_EVERY_S)
+                    with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
+                        if (line := _line(totals())) != written:
+                            os.pwrite(file.fileno(), written := line, 0)
+
+        thread = threading.Thread(target=report, name="early traffic", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
+
+def _line(totals: Iterable[int]) -> bytes:
+    sent, received = totals
+    return b"%20d %20d %20d\n" % (sent, received, sent + received)

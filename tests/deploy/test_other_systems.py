@@ -1,0 +1,44 @@
+"""What differs on machines that are not like this one: macOS, and hosts behind a proxy."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from gossip.deploy.doctor import check_machine
+from gossip.deploy.ssh.remote.installing import proxy_note
+from gossip.net.findings import WARN
+from gossip.process import processes
+
+
+def test_the_doctor_says_which_guards_need_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.deploy.doctor.TEST_BYTES", 1)
+    monkeypatch.setattr("gossip.net.tcp.sys", SimpleNamespace(platform="darwin"))
+    *_, last = check_machine(None, tmp_path)
+    assert last.verdict == WARN and "need Linux" in last.found
+
+
+@pytest.mark.skipif(shutil.which("ps") is None, reason="needs ps")
+def test_without_proc_a_process_is_found_again_in_another_time_zone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """ps writes the local time. A node that counted as ended could not be stopped."""
+    monkeypatch.setattr(processes, "Path", lambda name: tmp_path / name.lstrip("/"))
+    monkeypatch.setenv("TZ", "EAST-5")
+    mark = processes.mark_of(os.getpid())
+    monkeypatch.setenv("TZ", "WEST+5")
+    assert processes.is_alive(os.getpid(), mark)
+
+
+@pytest.mark.parametrize(
+    ("proxy", "named"),
+    [("http://user:hunter2@proxy.invalid:3128/", "the proxy proxy.invalid:3128"), ("user:hunter2", "a proxy")],
+)
+def test_a_failed_installation_names_the_proxy(proxy: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """pip's last line only says that no version was found."""
+    monkeypatch.setenv("PIP_PROXY", proxy)
+    assert proxy_note() == f"; PIP_PROXY there names {named}: check it"
