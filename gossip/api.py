@@ -53,7 +53,10 @@ class Run:
 
     @property
     def accuracy(self) -> float | None:
-        """Of `folder`'s model, on all held-out samples, 0 to 1; None where nothing was really trained."""
+        """Of `folder`'s model, on all held-out samples, 0 to 1; None where nothing was really trained.
+
+        Where members have data of their own, `result["untested"]` names the classes that it leaves out.
+        """
         if instead := self.result.get("saved_instead"):
             return float(instead["accuracy"])
         mean_model = self.result.get("accuracy_of_mean_model")

@@ -26,6 +26,8 @@ RECENT = 4  # statuses from which rates are taken
 NUMBERS = (int, float)
 REAL_S = 1e9  # events with earlier times are simulated: that clock begins at 0
 SAME = 0.05  # nodes agree on the swarm's samples about as well
+NAMES_SHOWN = 12  # of classes, in one line
+OWN_COPIES = "each member's own copy on its own samples, not the common model"
 
 # Events that only a living node writes.
 SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", "settling")
@@ -178,6 +180,30 @@ def accuracy_of(result: Event) -> float | None:
     return None if is_untrained else measured(result).get("accuracy_mean", measured(result).get("accuracy"))
 
 
+def accuracy_note(figures: Event) -> str:
+    """What has to be said beside the accuracy of a result or a status, where members have data of their own; or ""."""
+    kind, untested = figures.get("accuracy_of"), figures.get("untested")
+    if kind == "own_copies":
+        return OWN_COPIES
+    found = (
+        {name: each for name, each in untested.items() if isinstance(each, dict)} if isinstance(untested, dict) else {}
+    )
+    whole = [name for name, each in found.items() if not each.get("in_part")]
+    partly = [name for name, each in found.items() if each.get("in_part")]
+    parts = (
+        "only this member's copy, on its own samples" if kind == "own_copy" else "",
+        f"not tested: {some_of(whole)}" if whole else "",
+        f"tested in part: {some_of(partly)}" if partly and kind != "own_copy" else "",
+    )
+    return "; ".join(part for part in parts if part)
+
+
+def some_of(names: list[str]) -> str:
+    """The first NAMES_SHOWN with commas between, and how many more there are."""
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
+
+
 def measured(event: Event) -> Event:
     """The event without figures that nobody has measured: null, or -1 for an accuracy."""
     found = dict(event)
@@ -235,6 +261,12 @@ class RunHistory:
             if told:
                 found[name] = combine(told)
         return found
+
+    @property
+    def accuracy_note(self) -> str:
+        """What has to be said beside the accuracy in `figures`; "" for nothing."""
+        nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
+        return accuracy_note(nodes[0].figures) if nodes else ""
 
     def progress(self, samples: float, wanted: float | None) -> float | None:
         """How far a run has come that has ended or is silent. samples: of all nodes. wanted: the experiment's number.

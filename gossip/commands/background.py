@@ -59,8 +59,8 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
     """Stop a node on this machine, and print how it ended. given: as for `the_running_node`. Raises GossipError."""
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
     from gossip.errors import GossipError
+    from gossip.history import accuracy_note, has_model
     from gossip.observe import strict_json
-    from gossip.runs.node_result import has_model
 
     run = the_running_node(given)
     shown = shlex.quote(_shown(run.path))
@@ -70,6 +70,8 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
         click.echo(f"{shown}: killed; its last checkpoint stays")
     elif "steps" in result:
         accuracy = f", accuracy {result['accuracy']:.2%}" if has_model(result) and result.get("looked_at") else ""
+        if accuracy and (note := accuracy_note(result)):
+            accuracy += f" ({note})"
         click.echo(f"{shown}: it said goodbye at step {result['steps']:,}{accuracy}; everything is saved")
     else:
         click.echo(f"{shown}: the node ended without saving a result; see the end of {shown}/{LOG_NAME}")

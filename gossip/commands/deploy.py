@@ -329,20 +329,27 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
 
     Saves them in DIR/NODE/, and prints which model is the most accurate. Run it again to fetch only what is new.
     """
-    from gossip.deploy.ssh.collecting import accuracy_of, has_gone_on
+    from gossip.deploy.ssh.collecting import accuracy_of, has_gone_on, result_of
     from gossip.deploy.ssh.status_table import refuse_failures
+    from gossip.history import accuracy_note
     from gossip.observe import strict_json
 
     operations = _open(_state(name))
     outcome = operations.collect(folder, checkpoints)
     found = {node.name: accuracy_of(folder / node.name) for node in operations.deployment.nodes}
     accuracies = {node: accuracy for node, accuracy in found.items() if accuracy is not None}
-    best = max(accuracies, key=lambda node: accuracies[node], default=None)
+    results = {node: result_of(folder / node) for node in accuracies}
+    # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
+    best = max(
+        results, key=lambda node: (results[node].get("accuracy_of") != "own_copy", accuracies[node]), default=None
+    )
     if best is None:
         click.echo("no node has saved a model yet: each does when it finishes or is told to leave (down)")
     else:
         others = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
         click.echo(f"best     {best}: {accuracies[best]:.2%}{others}")
+        if note := accuracy_note(results[best]):
+            click.echo(f"         {note}")
         if older := [node for node in accuracies if has_gone_on(folder / node)]:
             click.echo(
                 f"older    {', '.join(older)}: has trained further since this model was saved; it saves "

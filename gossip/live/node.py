@@ -38,7 +38,7 @@ from gossip.observe import Console
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.runs.early_traffic import EarlyTraffic
-from gossip.runs.node_result import over_everybodys
+from gossip.runs.node_result import with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
 from gossip.training.building import model_of
@@ -263,8 +263,9 @@ class _TrainingNode:
         told = engine.node.membership.status.accuracy
         accuracy, looked_at = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else (max(0.0, told), 0)
         result = self.loop.result(self.options.name, self._outcome(), accuracy, looked_at)
-        if (counts := engine.node.scores.by_class()) and engine.node.membership.status.has_last_scores:
-            result |= over_everybodys(counts, self.entry.experiment.recipe.classes, accuracy)
+        if (recipe := self.entry.experiment.recipe).is_own:
+            own = set(self.data.dataset.test_labels.tolist())
+            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
         result = self._save_result(result, trainer.x if is_good else None)
         if result["outcome"] == "finished":

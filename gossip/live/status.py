@@ -12,7 +12,7 @@ from gossip.history import REAL_S, NodeHistory, RunHistory
 from gossip.net.client import Seen, SwarmClient
 from gossip.net.member_names import Claim
 from gossip.observe import read_events
-from gossip.protocol.interface.messages import Phase, State
+from gossip.protocol.interface.messages import SCORES_MAX, Phase, State
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
@@ -37,6 +37,8 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
         if command.name not in (BAN, ROLLBACK)
     }
     swarm = _swarm(client.living(), client.experiment, wanted) | {"banned": banned}
+    if client.experiment.recipe.is_own:
+        swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent(client.living(), client.experiment)}
     return {"when": "now", "swarm": swarm, "nodes": nodes}
 
 
@@ -53,6 +55,7 @@ def report_past(run: RunFolder) -> Report:
         "result": _latest(run.notes().get("result"), history),
         "progress": round(history.progress(samples, experiment.train.samples) or 0.0, 5),
         "last_event": last or None,
+        "accuracy_note": history.accuracy_note,
     }
     return {
         "when": "past",
@@ -115,6 +118,15 @@ def _swarm(living: Iterable[Seen], experiment: Experiment, wanted: dict[str, str
         "ends_in_s": round(max(0.0, min(ends)), 1) if ends else None,
         "owner_wants": wanted,
     }
+
+
+def _absent(living: Iterable[Seen], experiment: Experiment) -> list[str]:
+    """Classes of which no living member holds out samples; [] where their statuses cannot tell."""
+    said = [seen.update.status for seen in living]
+    if not said or any(status.accuracy < 0 or len(status.scores) == SCORES_MAX for status in said):
+        return []
+    held = {label for status in said for label, _, _ in status.scores}
+    return [name for label, name in enumerate(experiment.recipe.classes) if label not in held]
 
 
 def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:

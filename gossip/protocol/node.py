@@ -89,11 +89,20 @@ class Node:
         self.commands = Commands(self.membership)
         self.saving = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
+        self._has_unknown_classes = settings.holds_out_own  # until our first evaluation tells the others
         self.work = ShownWork(settings.incarnation)
         self.vouching = Vouching(settings.told_name)
-        self.reports = Reports(self.membership, self.links, self.exchanges, self.progress, self.scores, self.rate_scale)
+        self.reports = Reports(
+            self.membership,
+            self.links,
+            self.exchanges,
+            self.progress,
+            self.scores,
+            self.rate_scale,
+            settings.holds_out_own,
+        )
         self._resume_state = ResumeState(
-            self.membership, self.progress, self.exchanges, self.commands, self.vouching, self.batching
+            self.membership, self.progress, self.exchanges, self.commands, self.vouching, self.batching, self.scores
         )
         done = self._resume_state.restore(settings.resumed or Resumed())
         self.commands.take_up(settings.keys.commands)
@@ -351,6 +360,9 @@ class Node:
         effects = self.life.on_steps_done(event, now)
         if self.phase != Phase.TRAINING:
             return effects
+        if self._has_unknown_classes:  # at once: if we crash, the others must know what their result lacks
+            self._has_unknown_classes = False
+            effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
@@ -441,11 +453,15 @@ class Node:
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
         is_last = self.life.final_evaluation.has_begun
+        is_first = not self.membership.status.scores
         if event.scores or is_last:
             self.scores.on_evaluated(event.scores, is_last=is_last)
         accuracy = self.scores.accuracy()
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now)
-        return self.reports.on_evaluated(event) + (self.membership.tell_now(self.links.up) if is_last else [])
+        effects = self.reports.on_evaluated(event)
+        if event.scores and (is_first or is_last):
+            return effects + self.scores.tell_rest(self.links.up)
+        return effects + (self.membership.tell_now(self.links.up) if is_last else [])
 
     # -- Time ----------------------------------------------------------------------------------------
 
@@ -465,7 +481,8 @@ class Node:
         if self.phase == Phase.DONE:
             return effects
         if self.life.final_evaluation.has_begun:
-            if self.life.final_evaluation.is_over(now):
+            effects += self.scores.tell_rest(self.links.up)
+            if self.life.final_evaluation.is_over(now) and self.scores.has_told_all:
                 return effects + self.life.on_settled(now)
         elif self.life.settling.exchange_is_due(now):
             if self.life.settling.is_over(self.links.up, now):

@@ -27,6 +27,7 @@ class Reports:
         progress: RunProgress,
         scores: Scores,
         scale: RateScale,
+        holds_out_own: bool = False,
     ) -> None:
         self._membership = membership
         self._links = links
@@ -34,6 +35,7 @@ class Reports:
         self._progress = progress
         self._scores = scores
         self._scale = scale
+        self._label = {"accuracy_of": "own_copies"} if holds_out_own else {}  # see history.accuracy_note
         self._next_at = 0.0
         self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
 
@@ -97,7 +99,7 @@ class Reports:
             "longest_gap_s": round(done.longest_gap_s, 4),
             "round_trip_s": round(self._exchanges.round_trip_s, 4),
         }
-        return [Emit("status", fields)]
+        return [Emit("status", fields | self._label)]
 
     def _log_evaluation(self, evaluation: Evaluated, traffic: Traffic, done: StepsDone) -> list[Effect]:
         self._evaluation = None
@@ -114,7 +116,7 @@ class Reports:
             "swarm_samples": self._progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
-        if evaluation.scores:  # then the accuracy is that on everybody's samples
+        if evaluation.scores:  # then the accuracy is that of everybody's copy on its own samples
             fields["own_accuracy"] = evaluation.accuracy
             fields["by_class"] = [[label, *counts] for label, counts in self._scores.by_class().items()]
-        return [Emit("evaluated", fields)]
+        return [Emit("evaluated", fields | self._label)]

@@ -11,6 +11,7 @@ from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.run_state.commands import Commands
 from gossip.protocol.run_state.progress import RunProgress
+from gossip.protocol.run_state.scores import Scores
 from gossip.protocol.run_state.vouching import Vouching
 
 
@@ -25,6 +26,7 @@ class ResumeState:
         commands: Commands,
         vouching: Vouching,
         batching: BatchSize | None,
+        scores: Scores,
     ) -> None:
         self._membership = membership
         self._progress = progress
@@ -32,6 +34,7 @@ class ResumeState:
         self._commands = commands
         self._vouching = vouching
         self._batching = batching
+        self._scores = scores
 
     def notes(self) -> dict[str, Any]:
         """The notes of all components, as plain JSON."""
@@ -42,6 +45,7 @@ class ResumeState:
             "exchanges": self._exchanges.notes(),
             "commands": self._commands.notes(),
             "vouched": self._vouching.notes(),
+            "scores": self._scores.notes(),
         }
 
     def restore(self, resumed: Resumed) -> StepsDone:
@@ -51,6 +55,7 @@ class ResumeState:
             self._exchanges.restore(notes["exchanges"])
             self._commands.restore(notes["commands"])
             self._vouching.restore(notes.get("vouched", []))  # earlier versions wrote none
+            self._scores.restore(notes.get("scores", {}))
             # Set before the end of the run is checked: by the spec's total, a run that its owner made longer is over.
             self._progress.samples_total = self._commands.samples or self._progress.samples_total
             if self._batching is not None:

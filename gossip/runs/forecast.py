@@ -50,7 +50,7 @@ def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
     sent = sum(node.get("bytes_sent", 0) for node in running)
     accuracies = [node["accuracy"] for node in running if "accuracy" in node]
     likely = None
-    if accuracies:
+    if accuracies and not log.accuracy_note:  # that of members' own copies does not predict the common model's
         mean = sum(accuracies) / len(accuracies)
         likely = [round(max(0.0, 1 - (1 - mean) * factor), 4) for factor in reversed(factors_at(progress, is_alike))]
     return {

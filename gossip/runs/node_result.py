@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from gossip.history import has_model
 from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
+from gossip.protocol.run_state.scores import Scores
 
-__all__ = ["has_model", "node_result", "over_everybodys"]
+__all__ = ["has_model", "node_result", "over_everybodys", "with_own_data"]
 
 
 def node_result(
@@ -78,3 +79,22 @@ def over_everybodys(
             if label < len(classes)
         },
     }
+
+
+def with_own_data(scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int]) -> dict[str, Any]:
+    """`over_everybodys` where the common model was tested, and in any case what the accuracy leaves out.
+
+    own: the classes of the samples on which `own_accuracy` was measured.
+    "accuracy_of" is "common_model", or "own_copy" where this member has ended without the final evaluation.
+    "untested" has each class of which held-out samples are missing, or of which nobody has told of any: their number,
+    how many of them their members' own copies last got right, and whether other samples of the class were tested.
+    """
+    counts, missing = scores.final(), scores.missing()
+    tested = counts or own
+    untested = {}
+    for label, name in enumerate(classes):
+        right, samples = missing.get(label, (0, 0))
+        if samples or label not in tested:
+            untested[name] = {"samples": samples, "last_right": right, "in_part": label in tested}
+    found = over_everybodys(counts, classes, own_accuracy) if counts else {}
+    return found | {"accuracy_of": "common_model" if counts else "own_copy", "untested": untested}

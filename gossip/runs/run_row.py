@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from gossip.history import GONE, REAL_S, RunHistory, accuracy_of
+from gossip.history import GONE, REAL_S, RunHistory, accuracy_note, accuracy_of
 
 JUST_NOTED_S = 3.0  # between a node's last event and its result in the notes, at most
 LEFT_OUT = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
@@ -44,6 +44,7 @@ def read_row(path: Path, name: str) -> Row:
         "state": "",
         "progress": None,
         "accuracy": accuracy_of(result),
+        "accuracy_note": accuracy_note(result) if result else log.accuracy_note,
         "loss": None,
         "samples": result.get("swarm_samples", result.get("samples")),
         "seconds": result.get("seconds"),

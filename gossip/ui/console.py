@@ -17,7 +17,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossip.history import Event, NodeHistory, has_model
+from gossip.history import OWN_COPIES, Event, NodeHistory, accuracy_note, has_model, some_of
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
@@ -67,6 +67,8 @@ class SwarmView:
         bar_width = min(40, max(4, options.max_width - len("swarm") - len(text) - 2))
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
         yield bar
+        if self.is_of_own_copies:
+            yield Text(f"  accuracy: {OWN_COPIES}", style="dim")
         yield from (Text("  " + note, style="dim") for note in self.notes)
 
     @property
@@ -78,13 +80,26 @@ class SwarmView:
         """The lowest accuracy of the nodes that train; None before the first evaluation."""
         return min((row.figures["accuracy"] for row in self.training if "accuracy" in row.figures), default=None)
 
+    @property
+    def is_of_own_copies(self) -> bool:
+        """Whether members have data of their own, and the common model has not been tested yet."""
+        return any(row.figures.get("accuracy_of") == "own_copies" for row in self.rows.values())
+
+    def accuracy_text(self, accuracy: float | None) -> str:
+        """For a plain line."""
+        is_own = self.is_of_own_copies and accuracy is not None
+        return (
+            f"local accuracy {share(accuracy)} (own copies, own samples)" if is_own else f"accuracy {share(accuracy)}"
+        )
+
     def line(self) -> str:
         """The state of the whole swarm in one plain line."""
         live = self.training
         per_s = sum(row.figures.get("samples_per_s", 0.0) for row in live)
         up = sum(row.per_s("bytes_sent") for row in live)
+        worst = self.accuracy_text(self.accuracy_min)
         return (
-            f"{self.progress:4.0%}  {counted(len(live), 'node')} training  worst accuracy {share(self.accuracy_min)}  "
+            f"{self.progress:4.0%}  {counted(len(live), 'node')} training  worst {worst}  "
             f"{rate(per_s)} samples/s  {up / 1000:,.0f} kB/s sent"
         )
 
@@ -272,7 +287,7 @@ class NodeConsole(SwarmConsole):
         (row,) = self.view.rows.values()
         return (
             f"{self.view.progress:4.0%}  of {counted(row.figures.get('members', 1), 'member')}  "
-            f"accuracy {share(row.figures.get('accuracy'))}  "
+            f"{self.view.accuracy_text(row.figures.get('accuracy'))}  "
             f"{rate(row.figures.get('samples_per_s', 0.0))} samples/s  {row.per_s('bytes_sent') / 1000:,.0f} kB/s sent"
         )
 
@@ -293,7 +308,21 @@ def _by_class(event: Event) -> str:
         return ""
     shares = sorted((each["right"] / each["samples"], name) for name, each in counts.items())
     shown = ", ".join(f"{name} {accuracy:.0%}" for accuracy, name in shares[:CLASSES_SHOWN])
-    return f" of all members: {shown}{' ...' if len(shares) > CLASSES_SHOWN else ''}"
+    is_whole = not any(each["samples"] for each in event.get("untested", {}).values())
+    whose = "all members" if is_whole else "the members that stayed"
+    return f" of {whose}: {shown}{' ...' if len(shares) > CLASSES_SHOWN else ''}"
+
+
+def _left_out(event: Event) -> str:
+    """What a result's accuracy leaves out, and in further lines why."""
+    note = accuracy_note(event)
+    untested = event.get("untested", {}) if event.get("accuracy_of") == "common_model" else {}
+    lines = [f"; {note}" if note else ""]
+    if gone := [f"{name} ({each['samples']:,})" for name, each in untested.items() if each["samples"]]:
+        lines.append(f"held-out samples on members that left or did not answer: {some_of(gone)}")
+    if unknown := [name for name, each in untested.items() if not each["samples"]]:
+        lines.append(f"no member reported held-out samples of {some_of(unknown)}: the model may never have seen any")
+    return "\n  ".join(lines)
 
 
 def command_note(event: Event) -> str:
@@ -365,6 +394,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "leaving": lambda e: _with(e, "leaving"),
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
     "finished": lambda e: (
-        f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples{_by_class(e)}"
+        f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
+        f"{_by_class(e)}{_left_out(e)}"
     ),
 }

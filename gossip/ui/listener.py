@@ -19,6 +19,7 @@ class Progress:
     share: float  # of the run, 0 to 1
     accuracy: float | None  # the worst training node's, on a part of the held-out samples; None before any evaluation
     text: str = field(repr=False)
+    is_local: bool = False  # the accuracy is that of members' own copies on their own samples, not the common model's
 
     def __str__(self) -> str:
         return self.text
@@ -42,7 +43,8 @@ class Listener(SwarmConsole):
 
     def show(self) -> None:
         if self._on_progress is not None:
-            self._on_progress(Progress(self.view.progress, self.view.accuracy_min, self.line().strip()))
+            view = self.view
+            self._on_progress(Progress(view.progress, view.accuracy_min, self.line().strip(), view.is_of_own_copies))
 
 
 class MemberListener(Listener):

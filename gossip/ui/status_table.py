@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import ENDS, accuracy_of
+from gossip.history import ENDS, accuracy_note, accuracy_of, some_of
 from gossip.live.status import OLDER, Report
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
@@ -63,6 +63,12 @@ def headlines(report: Report) -> list[str]:
         f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} samples/s{ends}",
         *([f"set by the owner: {wants}"] if wants else []),
         *([f"banned by the owner: {banned}"] if banned else []),
+        *([f"accuracy: {note}"] if (note := accuracy_note(swarm)) else []),
+        *(
+            [f"no member here holds out samples of {some_of(absent)}"]
+            if (absent := swarm.get("absent_classes"))
+            else []
+        ),
         *_version_notes(report["nodes"]),
     ]
 
@@ -99,6 +105,7 @@ def _past_lines(report: Report) -> list[str]:
         f"PAST: {swarm['experiment']} {how_it_is}; this is what {report['run']} says",
         f"last event {when}; {swarm['progress']:.1%} done{how}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
+        *([f"accuracy: {note}"] if (note := accuracy_note(result) or swarm.get("accuracy_note")) else []),
     ]
 
 

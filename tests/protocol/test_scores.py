@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 
 from gossip.protocol.ending.final_eval import WAIT_S, FinalEvaluation
@@ -69,3 +70,44 @@ def test_the_final_evaluation_waits_for_everybodys_counts_but_not_for_ever() -> 
     assert evaluation.is_over(100.0 + WAIT_S)
     told(membership, B, ((0, 2, 9),), sequence=2, has_last_scores=True)
     assert evaluation.is_over(102.0)
+
+
+def test_counts_of_a_member_s_own_copy_are_no_part_of_the_result() -> None:
+    """One that is too late for the final evaluation is alive, and its last counts look perfect."""
+    membership = Membership(A, "h:1", random.Random(1))
+    scores = Scores(membership)
+    told(membership, B, ((0, 5, 5), (1, 9, 9)))
+    told(membership, C, ((2, 3, 4),), has_last_scores=True)
+    scores.on_evaluated(((0, 8, 10),), is_last=True)
+    assert scores.final() == {0: (8, 10), 2: (3, 4)}
+    assert scores.missing() == {0: (5, 5), 1: (9, 9)}
+
+
+def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() -> None:
+    """Its first status after the final averaging has only some of them; the other rows are still of its own copy."""
+    own, other = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
+    mine, theirs, evaluation = Scores(own), Scores(other), FinalEvaluation(other)
+    own.set_status(phase=Phase.SETTLING)
+    labels = range(2 * SCORES_MAX + 1)
+    mine.on_evaluated([(label, 3, 3) for label in labels], is_last=False)
+    for sent in mine.tell_rest([B]):
+        other.on_updates(A, sent.message.updates, 0.0)
+    mine.on_evaluated([(label, 1, 3) for label in labels], is_last=True)
+    theirs.on_evaluated((), is_last=True)
+    evaluation.begin(0.0)
+    for sent in mine.tell_rest([B]):
+        assert not evaluation.is_over(0.1) and theirs.missing()
+        other.on_updates(A, sent.message.updates, 0.1)
+    assert evaluation.is_over(0.2) and mine.has_told_all
+    assert theirs.final() == dict.fromkeys(labels, (1, 3)) and not theirs.missing()
+
+
+def test_a_restart_remembers_the_samples_of_members_that_have_gone() -> None:
+    before, after = (Membership(A, "h:1", random.Random(1)) for _ in range(2))
+    told(before, B, ((1, 8, 9),))
+    told(before, C, ((2, 3, 4),))
+    scores = Scores(after)
+    scores.restore(json.loads(json.dumps(Scores(before).notes())))
+    told(after, C, ((2, 2, 4),), has_last_scores=True)
+    scores.on_evaluated(((0, 8, 10),), is_last=True)
+    assert scores.missing() == {1: (8, 9)}

@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 
 from gossip.errors import GossipError, SpecError, cause
+from gossip.history import accuracy_note
 from gossip.observe import strict_json
 from gossip.process.child_guard import ChildGuard
 from gossip.runs import RunFolder
@@ -163,6 +164,7 @@ def examined(run: Path) -> dict[str, Any]:
         "accuracy": found.accuracy,
         "samples": len(dataset.test_labels),
         "of_all": _over_everybodys(RunFolder(run)),
+        "accuracy_note": accuracy_note(RunFolder(run).notes().get("result") or {}),
         "classes": trained.classes if is_small else [],
         "confusion": found.confusion.tolist() if is_small else None,
         "pairs": [] if is_small else most_confused(found.confusion, trained.classes),

@@ -59,6 +59,7 @@ def _state(log: RunHistory, since: float, is_alike: bool) -> dict[str, Any]:
         "first": log.first,
         "last": log.last,
         "figures": log.figures,
+        "accuracy_note": log.accuracy_note,
         "forecast": forecast(log, is_alike),
         "machine": _machine(),
         "nodes": [_node(node, names) for node in nodes],

@@ -165,8 +165,8 @@ def _mark(event: Event) -> tuple[object, ...]:
 
 
 def _result(row: dict[str, Any]) -> str:
-    accuracy = row["accuracy"]
-    return "" if accuracy is None else f"accuracy {accuracy:.1%}"
+    accuracy, note = row["accuracy"], row.get("accuracy_note")
+    return "" if accuracy is None else f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")
 
 
 def _learning_rate(run: Path) -> float:

@@ -66,7 +66,10 @@ def _card(entry: Entry, now: float) -> str:
     left = "–" if entry.until is None or entry.until <= now else duration(entry.until - now)
     figures = (
         (f"{entry.members:,}", "helps now" if entry.members == 1 else "help now"),
-        ("–" if entry.accuracy is None else f"{100 * entry.accuracy:.1f} %", "accuracy"),
+        (
+            "–" if entry.accuracy is None else f"{100 * entry.accuracy:.1f} %",
+            "local accuracy" if entry.needs_own_data else "accuracy",
+        ),
         (left, "to go"),
     )
     numbers = "".join(f"<div><b>{escape(number)}</b>{what}</div>" for number, what in figures)

@@ -115,12 +115,17 @@ def has_gone_on(run: Path) -> bool:
 
 def accuracy_of(run: Path) -> float | None:
     """Accuracy of a fetched run's model on all held-out samples; None where there is no model."""
+    return result_of(run).get("accuracy")
+
+
+def result_of(run: Path) -> dict[str, Any]:
+    """The result that belongs to a fetched run's model; {} where there is no model."""
     if not (run / "model.safetensors").is_file():
-        return None
+        return {}
     try:
-        return json.loads((run / "run.json").read_text(encoding="utf-8"))["result"]["accuracy"]
+        return dict(json.loads((run / "run.json").read_text(encoding="utf-8"))["result"])
     except (OSError, ValueError, KeyError, TypeError):
-        return None
+        return {}
 
 
 # -- The run folders of a rented machine, here while it is gone, so that its nodes go on at the next ------------

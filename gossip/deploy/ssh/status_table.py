@@ -60,8 +60,9 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
     ended = [f"{node['node']} {node['state']}: {node['why'] or UNSAID}" for node in nodes if node["state"] in WRONG]
     waiting = [f"{node['node']} waits: {node['why']}" for node in nodes if node["state"] == "queued"]
     table = table_that_fits(operations.deployment.name, COLUMNS, rows, FIRST_TO_GO, console, console.width)
+    remarks = dict.fromkeys(f"accuracy: {node['accuracy_note']}" for node in nodes if node.get("accuracy_note"))
     notes = [
-        *(Text(f"  {printable(text)}") for text in waiting),
+        *(Text(f"  {printable(text)}") for text in (*remarks, *waiting)),
         *(Text(f"  {printable(text)}", "red") for text in ended),
     ]
     return Group(table, Text(line), *notes)

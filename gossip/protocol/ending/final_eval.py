@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 
 from gossip.protocol.interface.messages import Phase
+from gossip.protocol.members.member import Member, is_trained
 from gossip.protocol.members.membership import Membership
 
 WAIT_S = 10.0  # at most, for our own evaluation and those of the others
@@ -29,9 +30,13 @@ class FinalEvaluation:
         return self._ask_at
 
     def is_over(self, now: float) -> bool:
-        """Whether everybody who takes part in the final averaging has told its counts, or has had its time."""
+        """Whether everybody who is here has told all of its counts, or has had its time."""
         self._ask_at = now + ASK_EVERY_S
         if now >= self._until:
             return True
-        settling = (member for member in self._membership.alive() if member.status.phase == Phase.SETTLING)
-        return self._membership.status.has_last_scores and all(each.status.has_last_scores for each in settling)
+        return self._membership.status.has_last_scores and not any(map(self._is_awaited, self._membership.alive()))
+
+    def _is_awaited(self, member: Member) -> bool:
+        if (told := self._membership.members.scorers.get(member.key)) is not None:
+            return is_trained(member) and not told.are_all_final
+        return member.status.phase == Phase.SETTLING and not member.status.has_last_scores

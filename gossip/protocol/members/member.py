@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from gossip.protocol.interface.messages import Phase, State, Status, Update
+from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
 
 TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
 
@@ -65,6 +65,28 @@ class Member:
         ):
             told = self.told = Update(self.key, self.address, self.incarnation, self.state, self.status)
         return told
+
+
+@dataclass(slots=True)
+class ToldScores:
+    """A member's counts of held-out samples by class, collected from its statuses, each of which has room for a few."""
+
+    rows: dict[int, Score] = field(default_factory=dict)  # the latest of each class
+    last: dict[int, Score] = field(default_factory=dict)  # those of the model after the final averaging
+
+    def hear(self, status: Status) -> None:
+        told = {row[0]: row for row in status.scores}
+        if len(told) < SCORES_MAX:  # all that it has: it may have come back with other data
+            self.rows.clear()
+        self.rows |= told
+        if status.has_last_scores:
+            self.last |= told
+        else:
+            self.last.clear()
+
+    @property
+    def are_all_final(self) -> bool:
+        return self.rows.keys() <= self.last.keys()
 
 
 def is_trained(member: Member) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 
 from gossip.protocol.interface.messages import Phase, State, Update
-from gossip.protocol.members.member import Member
+from gossip.protocol.members.member import Member, ToldScores
 
 ENDING = (Phase.SETTLING, Phase.DONE)
 # Dead and departed members that are kept, or else the table would grow for months: the samples that they trained on
@@ -29,7 +29,7 @@ class MemberTable(dict[bytes, Member]):
         self.pending = PendingChanges()
         self.suspects: dict[bytes, Member] = {}
         self.enders: dict[bytes, None] = {}  # members that want the run to end, or have ended it
-        self.scorers: dict[bytes, None] = {}  # members that have told scores
+        self.scorers: dict[bytes, ToldScores] = {}  # of members that have told scores
         self.changed: dict[bytes, None] = {}  # added, updated or removed since the swarm's clock last read this
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
@@ -78,7 +78,7 @@ class MemberTable(dict[bytes, Member]):
         elif self.enders:
             self.enders.pop(member.key, None)
         if member.status.scores:
-            self.scorers[member.key] = None
+            self.scorers.setdefault(member.key, ToldScores()).hear(member.status)
 
     def _add_to_indices(self, member: Member) -> None:
         (self._living if member.is_alive else self._gone)[member.key] = member

@@ -25,7 +25,7 @@ function mistakes(id) {
 
 function wrong(found) {
   const count = found.samples.toLocaleString("en"), when = found.step === null ? "" : `, after ${found.step.toLocaleString("en")} steps`;
-  const summary = element("p.soft", {}, `${show.share(found.accuracy)} of ${count} held-out samples are right${when}.`, ofAll(found.of_all || []));
+  const summary = element("p.soft", {}, `${show.share(found.accuracy)} of ${count} held-out samples are right${when}.`, ofAll(found.of_all || [], found.accuracy_note));
   if (!found.mistakes.length) return [summary];
   return [summary, element("div.wrong", {},
     element("div", {}, element("h3", {}, "Confused classes"), element("div.scroll", {}, found.confusion ? confusion(found) : pairs(found))),
@@ -33,11 +33,11 @@ function wrong(found) {
 }
 
 /** Where the samples above are only this member's: what all members have counted. */
-function ofAll(counts) {
+function ofAll(counts, note) {
   if (!counts.length) return "";
   const sum = (column) => counts.reduce((total, row) => total + row[column], 0);
   const classes = counts.slice(0, 12).map(([name, right, samples]) => `${name} ${show.share(right / samples)}`).join(", ");
-  return ` These are this member's own. Over everybody's ${sum(2).toLocaleString("en")}: ${show.share(sum(1) / sum(2))} (${classes}${counts.length > 12 ? " …" : ""}).`;
+  return ` These are this member's own. Over the members' ${sum(2).toLocaleString("en")}: ${show.share(sum(1) / sum(2))} (${classes}${counts.length > 12 ? " …" : ""})${note ? `; ${note}` : ""}.`;
 }
 
 /** A row for each true class, a column for each answer. The more of a class go there, the stronger the colour. */

@@ -35,7 +35,8 @@ async function runView(view, given) {
       ahead && ahead.accuracy ? fact("expected final accuracy", `${show.share(ahead.accuracy[0])} to ${show.share(ahead.accuracy[2])}`, "eight of ten runs ended in this range") : "",
       ahead && ahead.sent ? fact("sent by then", show.bytes(ahead.sent)) : "",
       isOver ? "" : fact(`load of ${run.machine.cores} cores`, run.machine.load.toFixed(1), "of the machine where the board runs"),
-      isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")));
+      isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")),
+    run.accuracy_note ? element("p.soft", {}, `Accuracy: ${run.accuracy_note}.`) : "");
     const findings = run.moments.filter((event) => event.event === "finding"), earlier = findings.splice(0, findings.length - FINDINGS_SHOWN);
     refresh(places.findings, findings.map(finding),
       earlier.length ? element("details", {}, element("summary", {}, `${earlier.length} earlier finding${earlier.length === 1 ? "" : "s"}`), earlier.map(finding)) : "");

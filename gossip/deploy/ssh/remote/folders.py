@@ -12,7 +12,7 @@ from typing import IO
 
 from gossip.deploy.ssh.remote.files import modified_at, read_json, size_of
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.history import NodeHistory, RunHistory
+from gossip.history import NodeHistory, RunHistory, accuracy_note
 from gossip.process.errors import MachineError
 from gossip.process.processes import error_in, last_lines, pid_in, wait_until
 
@@ -129,6 +129,7 @@ class NodeFolder:
             "pid": pid,
             "step": node.figures.get("step", 0),
             "accuracy": node.figures.get("accuracy"),
+            "accuracy_note": accuracy_note(node.figures),
             "members": status.get("members"),
             "samples_per_s": status.get("samples_per_s", 0.0) if pid else 0.0,
             "progress": status.get("progress"),

@@ -1,0 +1,69 @@
+"""A swarm in virtual time whose members train on a table of their own, with the trainer that ships."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from gossip.data.store import Dataset
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
+from gossip.runs.node_result import with_own_data
+from gossip.sim.machine import Machine, Timing
+from gossip.sim.swarm import SimSwarm, SwarmSettings
+from gossip.sim.workers import InlineWorkers
+from gossip.spec.sections import TrainSpec
+from gossip.training.trainer import Trainer
+
+MIDDLES = {"cat": (0, 0), "dog": (5, 5), "fox": (0, 4), "owl": (5, 0), "wolf": (-3, 7)}
+CLASSES = tuple(MIDDLES)
+TRAINED_ON, HELD_OUT = 120, 30  # rows of each class that a member has
+LAYERS = ("dense 32", "relu", "dense 32", "relu", "dense classes")
+
+
+def rows(classes: Sequence[str], count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
+    """So many rows of each class, around its middle, and their labels."""
+    labels = np.repeat([CLASSES.index(name) for name in classes], count)
+    points = np.array([*MIDDLES.values()])[labels] + np.random.default_rng(seed).normal(0, 0.8, (len(labels), 2))
+    return (16 * (points + 6)).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1), labels
+
+
+class OwnDataSwarm(SimSwarm):
+    """Members are added with `bring`; the first one founds the swarm."""
+
+    def __init__(self, seed: int = 1, time_s: float = 30.0, step_s: float = 0.04) -> None:
+        super().__init__(seed, SwarmSettings(time_s=time_s, holds_out_own=True, every_steps=4, blocks=1.0, fragments=1))
+        self.is_checked = False
+        self.model = build_model(resolve_layers(LAYERS, (1, 2, 1), len(CLASSES)), [0.5], [0.2])
+        self.spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
+        self.trainers: dict[str, Trainer] = {}
+        self._timing = Timing(step_s)
+
+    def samples(self, classes: Sequence[str], seed: int) -> Dataset:
+        return Dataset(*rows(classes, TRAINED_ON, seed), *rows(classes, HELD_OUT, 100 + seed), is_own=True)
+
+    def bring(self, name: str, *classes: str) -> None:
+        number = len(self.nodes)
+        data = self.samples(classes, number)
+
+        def workers(machine: Machine) -> InlineWorkers:
+            every = np.arange(len(data.train_labels))
+            trainer = self.trainers[name] = Trainer(self.spec, self.seed, self.model, data, every, order_seed=number)
+            return InlineWorkers(self.world, machine, trainer, self.settings.every_steps)
+
+        self.add(name, tuple(node.name for node in self.alive())[:1], self._timing, workers)
+
+    def run_to_the_end(self) -> None:
+        assert self.run(10 * self.settings.time_s, lambda: not self.alive())
+
+    def result(self, name: str) -> dict[str, Any]:
+        """What a member's result says about the accuracy."""
+        own = self.trainers[name].look()
+        labels = [label for label, _, _ in own.scores]
+        return with_own_data(self.nodes[name].node.scores, CLASSES, own.accuracy, labels)
+
+    def recognised(self, name: str, label: str) -> float:
+        """The share of new rows of a class that a member's model gets right."""
+        return self.model.evaluate(self.trainers[name].x, *rows([label], 200, 999)).accuracy

@@ -1,0 +1,62 @@
+"""Where members have data of their own, every view says what an accuracy is of, and what it leaves out."""
+
+from __future__ import annotations
+
+import io
+import json
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from gossip.apps.board.run_state import OpenRuns
+from gossip.history import OWN_COPIES, Event
+from gossip.runs.run_row import read_row
+from gossip.ui.console import NodeConsole
+from gossip.ui.status_table import headlines
+
+STATUS = {"t": 1.0, "node": "n", "event": "status", "phase": "training", "accuracy": 0.989, "accuracy_of": "own_copies"}
+STATUS |= {"progress": 0.5, "run_s": 5.0}
+RESULT = {
+    "t": 2.0, "node": "n", "event": "finished", "outcome": "finished", "steps": 9, "accuracy": 1.0, "looked_at": 30,
+    "accuracy_of": "common_model", "by_class": {"cat": {"right": 30, "samples": 30}},
+    "untested": {
+        "fox": {"samples": 30, "last_right": 29, "in_part": False},
+        "owl": {"samples": 0, "last_right": 0, "in_part": False},
+    },
+}  # fmt: skip
+
+
+def printed(*events: Event, is_terminal: bool = False) -> str:
+    out = io.StringIO()
+    with NodeConsole(
+        Console(file=out, width=120, force_terminal=is_terminal, force_interactive=is_terminal)
+    ) as console:
+        for event in events:
+            console.on_event(event)
+    return out.getvalue()
+
+
+def test_the_console_labels_the_accuracy_of_own_copies() -> None:
+    assert "local accuracy 98.9% (own copies, own samples)" in printed(STATUS)
+    assert OWN_COPIES in printed(STATUS, is_terminal=True)
+    assert "  accuracy 98.9%  " in printed({key: STATUS[key] for key in STATUS if key != "accuracy_of"})
+
+
+def test_the_console_s_result_names_the_classes_that_were_not_tested() -> None:
+    first, gone, unknown = printed(RESULT).splitlines()
+    assert first.endswith("of the members that stayed: cat 100%; not tested: fox, owl")
+    assert gone.endswith("did not answer: fox (30)") and "no member reported held-out samples of owl" in unknown
+
+
+@pytest.mark.parametrize(("events", "note"), [([STATUS], OWN_COPIES), ([STATUS, RESULT], "not tested: fox, owl")])
+def test_the_board_says_the_same(tmp_path: Path, events: list[Event], note: str) -> None:
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(each, separators=(",", ":")) + "\n" for each in events))
+    state = OpenRuns().refresh(tmp_path)
+    assert state["accuracy_note"] == read_row(tmp_path, "run")["accuracy_note"] == note
+    assert not (state["forecast"] or {}).get("accuracy")
+
+
+def test_status_says_the_same() -> None:
+    swarm = {"experiment": "animals", "result": RESULT, "progress": 1.0, "last_event": None}
+    assert "accuracy: not tested: fox, owl" in headlines({"when": "past", "run": "run", "swarm": swarm, "nodes": []})
