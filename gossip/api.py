@@ -28,6 +28,7 @@ from gossip.live.status import names_in, report_now
 from gossip.net.client import SwarmClient
 from gossip.observe import read_events
 from gossip.runs import RunFolder
+from gossip.runs.class_report import class_notes
 from gossip.runs.timeline import moments_of
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.sim.bad_members import bad_members
@@ -61,6 +62,16 @@ class Run:
             return float(instead["accuracy"])
         mean_model = self.result.get("accuracy_of_mean_model")
         return self.result["accuracy_mean"] if mean_model is None else mean_model
+
+    @property
+    def balanced_accuracy(self) -> float | None:
+        """The mean of the classes' accuracies, 0 to 1; None where it was not measured."""
+        return self.result.get("balanced_accuracy")
+
+    @property
+    def class_notes(self) -> list[str]:
+        """What `accuracy` hides, a sentence each: skewed classes, or those that are never predicted. Mostly none."""
+        return class_notes(self.result)
 
     @property
     def nodes(self) -> list[dict[str, Any]]:

@@ -17,6 +17,7 @@ from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.errors import SpecError, cause
 from gossip.runs import RunFolder
+from gossip.runs.class_report import class_lines, class_report
 from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.spec.members_data import Own, in_form
@@ -74,6 +75,10 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     if mistakes is not None:
         (_list_mistakes if is_list else _draw_mistakes)(mistakes, found.mistakes, classes, dataset)
         print(f"wrote    {mistakes}")
+    counts = zip(found.confusion.diagonal().tolist(), found.confusion.sum(axis=1).tolist(), strict=True)
+    report = class_report(dict(zip(classes, counts, strict=True)))
+    for line in class_lines(report):
+        print(printable(line))
     print(f"accuracy {found.accuracy:.2%}, loss {found.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
@@ -83,6 +88,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         "classes": list(classes),
         "confusion": found.confusion.tolist(),
         "mistakes": [mistake.told(classes) for mistake in found.mistakes[:MISTAKES_MAX]],
+        **report,
     }
 
 

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import LABEL_BYTES, Manifest, checked_samples
+from gossip.data.sampler import Draw, shuffled
 from gossip.errors import DataError
 
 # Chunks that are shuffled together, at least: each is a fair sample of the whole, so a few do. Of small ones it is as
@@ -88,6 +89,7 @@ class ChunkSampler:
         self.epoch = self.rounds = self.position = 0
         self.on_planned: Callable[[], object] = lambda: None  # called when `load` has something to do
         self._data, self._read, self._seed = data, read, seed
+        self._draw: Draw = shuffled
         self._batch = np.empty(batch, np.int64)
         self._lock = threading.Lock()
         self._here = set(here)
@@ -126,6 +128,11 @@ class ChunkSampler:
             self.position += taken
             filled += taken
         return picked
+
+    def draw_by(self, draw: Draw) -> None:
+        """Order the samples of each round in this way, from the current one on."""
+        self._draw = draw
+        self._order = self._shuffled_of(self._round)
 
     def here(self) -> NDArray[np.int64]:
         """Indices of the samples of this round."""
@@ -201,8 +208,7 @@ class ChunkSampler:
         rows = self._data.rows
         places = [self._places[chunk] for chunk in chunks]
         indices = np.concatenate([np.arange(place * rows, place * rows + count) for place, count in places])
-        shuffled: NDArray[np.int64] = np.random.RandomState([self._seed, self.rounds % 2**32]).permutation(indices)
-        return shuffled
+        return self._draw(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
     # -- Other threads -------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ The order depends only on (seed, epoch), so a node resumes from two numbers: the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,14 @@ from gossip.errors import DataError
 
 SAMPLES_MOST = 10_000_000  # of a data set: recipes.py
 
+Draw = Callable[[NDArray[np.int64], np.random.RandomState], NDArray[np.int64]]
+"""Called with the samples of an epoch, int64[m]. Returns m of them in the order to train on; some may be repeated."""
+
+
+def shuffled(indices: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
+    """The usual Draw: each sample once."""
+    return random.permutation(indices)
+
 
 class Sampler:
     """Endless batches over one shard. A batch may span the end of an epoch, or several epochs.
@@ -21,14 +29,14 @@ class Sampler:
     epoch: number of completed epochs. position: samples served in the current one.
     """
 
-    def __init__(self, indices: NDArray[np.int64], batch: int, seed: int) -> None:
+    def __init__(self, indices: NDArray[np.int64], batch: int, seed: int, draw: Draw = shuffled) -> None:
         """indices: the shard's samples, int64[m], m >= 1, not copied. batch: the largest batch size; may exceed m."""
         if not len(indices):
             raise DataError("a shard without samples cannot be trained on; expected fewer shards")
         self.epoch = 0
         self.position = 0
         self._indices = indices
-        self._seed = seed
+        self._seed, self._draw = seed, draw
         self._batch = np.empty(batch, dtype=np.int64)
         self._order = self._order_of_epoch()
 
@@ -76,5 +84,4 @@ class Sampler:
 
     def _order_of_epoch(self) -> NDArray[np.int64]:
         # RandomState's stream is frozen (NEP 19): a run resumed with another version of numpy keeps its order.
-        shuffled: NDArray[np.int64] = np.random.RandomState([self._seed, self.epoch]).permutation(self._indices)
-        return shuffled
+        return self._draw(self._indices, np.random.RandomState([self._seed, self.epoch]))

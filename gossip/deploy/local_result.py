@@ -35,7 +35,7 @@ def add_up(
     result = results.add_up(experiment, run, nodes, survivors)
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
-    result |= results.keep_best_if_apart(result, experiment, run, models, model)
+    result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)
     save(run, experiment, nodes, result, results.when_it_began(nodes))
     return result

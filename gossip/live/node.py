@@ -30,6 +30,7 @@ from gossip.live.node_start import (
     to_remember,
 )
 from gossip.live.stop_signals import StopButton, on_standard_input
+from gossip.models.interface import Evaluation
 from gossip.models.model import Model
 from gossip.net.ledger import Ledger
 from gossip.net.tcp import missing_guards
@@ -37,6 +38,7 @@ from gossip.net.tickets import swarm_id
 from gossip.observe import Console
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
+from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import with_own_data
 from gossip.runs.pidfile import PidFile
@@ -261,8 +263,11 @@ class _TrainingNode:
         # If a step is still running x is between two steps: good enough to save, but not to evaluate. The accuracy is
         # then the last one that we told the swarm.
         told = engine.node.membership.status.accuracy
-        accuracy, looked_at = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else (max(0.0, told), 0)
+        last = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
+        accuracy, looked_at = (last.accuracy, len(last.predictions)) if last else (max(0.0, told), 0)
         result = self.loop.result(self.options.name, self._outcome(), accuracy, looked_at)
+        if last and has_learnt:
+            result |= self._class_report(last.predictions)
         if (recipe := self.entry.experiment.recipe).is_own:
             own = set(self.data.dataset.test_labels.tolist())
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
@@ -274,6 +279,13 @@ class _TrainingNode:
         self.observe("finished", result | _line_bytes(self.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.folder.path)}
+
+    def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
+        """predictions: uint16[n], for the first n held-out samples."""
+        recipe, labels = self.entry.experiment.recipe, self.data.dataset.test_labels[: len(predictions)]
+        counts = counts_of(labels, predictions, recipe.classes)
+        are_all = not recipe.is_own and len(labels) >= recipe.test_samples  # else other samples may have other classes
+        return class_report({name: count for name, count in counts.items() if are_all or count[1]})
 
     def _save_result(self, result: dict[str, Any], x: NDArray[np.float32] | None) -> dict[str, Any]:
         """Save the model and the result in the run's folder. Returns the result, failed if they cannot be written."""
@@ -302,13 +314,12 @@ class _TrainingNode:
         return "finished" if is_over else "left"
 
 
-def _last_evaluation(trainer: Trainer, stop: StopButton) -> tuple[float, int]:
-    """(accuracy, held-out samples evaluated): all, or after a request to stop those that LAST_EVALUATION_S allows."""
+def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
+    """On all held-out samples, or after a request to stop those that LAST_EVALUATION_S allows."""
     began = time.monotonic()
-    right = looked_at = 0.0
+    parts = []
     for part in trainer.evaluate_in_slices():
-        right += part.accuracy * len(part.predictions)
-        looked_at += len(part.predictions)
+        parts.append(part)
         if stop.reason is not None and time.monotonic() > began + LAST_EVALUATION_S:
             break
-    return right / max(1.0, looked_at), int(looked_at)
+    return Evaluation.of_all(parts) if parts else None

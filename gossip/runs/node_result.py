@@ -9,6 +9,7 @@ from gossip.history import has_model
 from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.scores import Scores
+from gossip.runs.class_report import class_report
 
 __all__ = ["has_model", "node_result", "over_everybodys", "with_own_data"]
 
@@ -78,6 +79,7 @@ def over_everybodys(
             for label, (right, each) in counts.items()
             if label < len(classes)
         },
+        **class_report({classes[label]: count for label, count in counts.items() if label < len(classes)}),
     }
 
 

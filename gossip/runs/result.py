@@ -16,6 +16,8 @@ from gossip.errors import GossipError
 from gossip.history import NodeHistory
 from gossip.models.interface import FlatModel
 from gossip.models.model import Model
+from gossip.protocol.interface.class_balance import balanced_accuracy
+from gossip.runs.class_report import Counts, class_report, counts_of
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
 from gossip.training.building import model_of
@@ -70,29 +72,49 @@ def add_up(
 
 def mean_model(
     experiment: Experiment, run: RunFolder, models: Sequence[np.ndarray], model: FlatModel, dataset: Dataset
-) -> dict[str, float]:
-    """Save the mean of the survivors' models, and return its held-out accuracy. models: float32[dim] each."""
+) -> dict[str, Any]:
+    """Save the mean of the survivors' models; return its held-out accuracy and `class_report`. models: float32[dim]."""
     mean = _mean(models)
     if isinstance(model, Model):
         run.save_model(model, mean, experiment)
-    return {"accuracy_of_mean_model": model.evaluate(mean, dataset.test_images, dataset.test_labels).accuracy}
+    found = model.evaluate(mean, dataset.test_images, dataset.test_labels)
+    counts = counts_of(dataset.test_labels, found.predictions, experiment.recipe.classes)
+    return {"accuracy_of_mean_model": found.accuracy, **class_report(counts)}
 
 
 def keep_best_if_apart(
-    result: dict[str, Any], experiment: Experiment, run: RunFolder, models: Mapping[str, np.ndarray], model: FlatModel
+    result: dict[str, Any],
+    experiment: Experiment,
+    run: RunFolder,
+    models: Mapping[str, np.ndarray],
+    model: FlatModel,
+    dataset: Dataset,
 ) -> dict[str, Any]:
     """Where the mean model is much worse than every survivor's own, save the best of these in its place.
 
     Models that were trained apart, as on two sides of a split network, may each be good and their mean a guess.
-    result: with `accuracy_of_mean_model`. models: float32[dim], by name. Returns what the result has to tell of that.
+    Where classes are skewed, models are compared by balanced accuracy: a guess of the largest class is accurate.
+    result: with the keys of `mean_model`. models: float32[dim], by name. Returns what the result has to tell of that.
     """
     own = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
-    if None in own.values() or result["accuracy_of_mean_model"] >= min(own.values()) - APART:
+    if None in own.values():
         return {}
-    best = max(own, key=own.__getitem__)
+    scores, of_mean = own, result["accuracy_of_mean_model"]
+    if result.get("class_report", {}).get("is_skewed"):
+        scores = {name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in own}
+        of_mean = result["balanced_accuracy"]
+    if of_mean >= min(scores.values()) - APART:
+        return {}
+    best = max(scores, key=scores.__getitem__)
     if isinstance(model, Model):
         run.save_model(model, models[best], experiment)
-    return {"saved_instead": {"node": best, "accuracy": own[best]}}
+    report = class_report(_counts(experiment, models[best], model, dataset))
+    return {"saved_instead": {"node": best, "accuracy": own[best]}, **report}
+
+
+def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Dataset) -> Counts:
+    predictions = model.evaluate(x, dataset.test_images, dataset.test_labels).predictions
+    return counts_of(dataset.test_labels, predictions, experiment.recipe.classes)
 
 
 def _mean(models: Sequence[np.ndarray]) -> np.ndarray:

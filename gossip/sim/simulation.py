@@ -201,7 +201,9 @@ class Simulation:
             by_name = {story.name: x for story, x in self.kept if x is not None}
             models = list(by_name.values())
             result |= mean_model(self.experiment, self.run_folder, models, self.workload.model, self.workload.dataset)
-            result |= keep_best_if_apart(result, self.experiment, self.run_folder, by_name, self.workload.model)
+            result |= keep_best_if_apart(
+                result, self.experiment, self.run_folder, by_name, self.workload.model, self.workload.dataset
+            )
             if plan.bad is not None and plan.bad.attack == "backdoor":
                 result["backdoor_share"] = backdoor_share(models, self.workload.model, self.workload.dataset)
         seconds = time.monotonic() - began

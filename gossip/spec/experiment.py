@@ -40,6 +40,14 @@ if TYPE_CHECKING:
 NAME_MAX = 64  # characters of an experiment's name
 CANONICAL_BYTES_MAX = 49_152  # the whole spec travels to a joiner in one frame; room for the names of 2,000 classes
 
+# Section, key and default of the keys that the first version lacks.
+ADDED_KEYS = (
+    ("data", "share", ""),
+    ("model", "torch", ()),
+    ("train", "scaling", "none"),
+    ("train", "class_weights", "auto"),
+)
+
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     """A whole experiment, checked. `load` reads a file; `from_canonical` reads what a peer sent."""
@@ -99,7 +107,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         del shared["node"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
         # Keys that earlier versions lack, which compare all keys, are left out where they have their defaults.
-        for section, key, default in (("data", "share", ""), ("model", "torch", ()), ("train", "scaling", "none")):
+        for section, key, default in ADDED_KEYS:
             if (shared[section][key] or default) == default:
                 del shared[section][key]
         shared["model"]["init"] = ""  # a path too; `init_sha256` identifies the file
@@ -136,17 +144,21 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
 
     def as_begun(self, stored: Path) -> Experiment:
-        """The same experiment, without scaling if the run was begun by a version that had none.
+        """The same experiment, without scaling or class weights if the run was begun by a version that had none.
 
-        Shipped and suggested experiments have gained that key, and the same command must still resume their runs.
+        Shipped and suggested experiments have gained those keys, and the same command must still resume their runs.
         stored: the run's copy of its experiment, from `to_toml`; it need not exist.
         """
         try:
-            predates_key = "scaling" not in tomllib.loads(read_text(stored)).get("train", {})
+            known = tomllib.loads(read_text(stored)).get("train", {})
         except (SpecError, tomllib.TOMLDecodeError):
             return self
-        unscaled = msgspec.structs.replace(self.train, scaling="none")
-        return msgspec.structs.replace(self, train=unscaled) if predates_key else self
+        lacking: dict[str, Any] = {
+            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in known
+        }
+        if "class_weights" in lacking and (self.train.class_weights == "balanced" or self.recipe.is_own):
+            lacking["weight_decay"] = known.get("weight_decay", 0.0)  # suggested together with the weights
+        return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **lacking))
 
     def on_this_machine(self, **options: str) -> Experiment:
         """The same experiment with the machine's settings as a command's options have them: see `NodeSpec.settled`."""

@@ -116,6 +116,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     table = suggested(prepared, name, nodes=1)
     table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
     table["train"] |= {"samples": SAMPLES, "time": time or TIME}
+    table["train"].pop("class_weights", None)  # "auto": each member decides by its own data, and 0.3.0 can join
     table["node"] = {"data_dir": str(prepared.folder)}
     return from_table(table, changes, name)
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gossip.data.chunks import MANIFEST, RECIPE, parse_manifest
+from gossip.data.chunks import MANIFEST, RECIPE, Manifest, parse_manifest
 from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, is_frame
@@ -25,6 +25,7 @@ from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
 from gossip.errors import DataError, cause
 from gossip.models.portable import PortableModel, read
+from gossip.protocol.interface.class_balance import WEIGHTED_FROM, needs_weights
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml, toml_value
 from gossip.util.atomic_files import write_atomically
 
@@ -37,6 +38,11 @@ TABLE_SAMPLES_LEAST = 100_000  # a second of training; tables are often small (a
 PICTURES_PER_NODE_LEAST, PICTURES_LEAST_OF_MANY = 10_000, 100_000
 EPOCHS = 40
 BATCH, BATCH_OF_FEW = 32, 16  # the latter for sets that are seen more than EPOCHS times
+WEIGHT_DECAY = 0.003
+# A weighted class with few rows for each feature is learnt by heart, unless the decay is stronger. With more rows that
+# would only blur the class's boundary (analysis/bench/skewed.py).
+WEIGHT_DECAY_OF_RARE, RARE_ROWS_PER_FEATURE = 0.03, 25
+FEW_CLASSES = 10
 SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
 SIDE_LEAST = 9  # smaller ones cannot be halved twice and then take a 3 by 3 convolution
 
@@ -61,14 +67,18 @@ def is_prepared(path: Path) -> bool:
 def open_prepared(folder: Path) -> Prepared:
     """Raises DataError or SpecError where its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
-    try:
-        manifest = parse_manifest((folder / MANIFEST).read_bytes(), folder / MANIFEST)
-    except OSError as error:
-        raise DataError(f"{folder / MANIFEST}: cannot be read ({cause(error)})") from error
+    manifest = _manifest_in(folder)
     odd = (folder / ODD).read_text(encoding="utf-8").splitlines() if (folder / ODD).is_file() else []
     label = odd.pop(0).removeprefix(LABEL) if odd and odd[0].startswith(LABEL) else ""
     is_cached = folder.parent == cache_folder()
     return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(odd), label)
+
+
+def _manifest_in(folder: Path) -> Manifest:
+    try:
+        return parse_manifest((folder / MANIFEST).read_bytes(), folder / MANIFEST)
+    except OSError as error:
+        raise DataError(f"{folder / MANIFEST}: cannot be read ({cause(error)})") from error
 
 
 class Preparation:
@@ -169,7 +179,8 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
         },
     }
     if data.is_table or is_few:
-        table["train"]["weight_decay"] = 0.003
+        table["train"]["weight_decay"] = WEIGHT_DECAY
+    table["train"] |= _against_skew(data)
     if recipe.shape[2] == 3 and not data.is_table:
         crop = min(recipe.shape[:2]) // 8
         table["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
@@ -180,6 +191,18 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
     if not data.is_cached:
         table["node"] = {"data_dir": str(data.folder)}
     return table
+
+
+def _against_skew(data: Prepared) -> dict[str, Any]:
+    """Keys of [train] for skewed classes; none for others."""
+    samples = _manifest_in(data.folder).counts["train"]
+    if not needs_weights(samples):
+        return {}
+    rarest = min(count for count in samples if count >= WEIGHTED_FROM)
+    is_rare = data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
+    # With many classes a model needs its weights to tell them apart, and one of them is nearly always small.
+    is_strong = is_rare and len(samples) <= FEW_CLASSES
+    return {"class_weights": "balanced", "weight_decay": WEIGHT_DECAY_OF_RARE if is_strong else WEIGHT_DECAY}
 
 
 def as_file(table: dict[str, Any], heading: str) -> str:

@@ -93,6 +93,10 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     label_smoothing: Annotated[
         float, Meta(ge=0, lt=1, description="the share of a label that is spread over all classes, 0 to below 1")
     ] = 0.0
+    class_weights: Annotated[
+        Literal["auto", "balanced", "none"],
+        Meta(description='"balanced" to train on all classes equally often, "none", or "auto"'),
+    ] = "auto"  # balanced on a member whose own data are skewed; none where all members have one data set
     augment: Annotated[
         tuple[str, ...], Meta(max_length=8, description=f"{AUGMENT_EXPECTED}; [] for images as they are")
     ] = ()

@@ -242,7 +242,7 @@ class _Steps:
     def __init__(self, experiment: Experiment, dataset: Dataset, key: bytes, work: Work) -> None:
         order_seed, train = int.from_bytes(key[:4], "big"), experiment.train
         indices = experiment.indices_of(work.shard, dataset.train_labels)
-        self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation)
+        self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
         self._sizes = work.batches.tolist()
         consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]  # from the beginning of each step until now
         self._epochs, self._positions = (each.tolist() for each in np.divmod(work.samples - consumed, len(indices)))

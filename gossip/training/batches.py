@@ -7,9 +7,10 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.augmentation import Augmentation
-from gossip.data.sampler import Sampler
+from gossip.data.sampler import Sampler, shuffled
 from gossip.data.store import Dataset
 from gossip.kernels.augment import augment
+from gossip.training.class_weights import drawn, weights_for
 
 
 class Batches:
@@ -26,19 +27,34 @@ class Batches:
         batch_max: int,
         order_seed: int,
         augmentation: Augmentation,
+        class_weights: str = "none",
     ) -> None:
         """samples: int64[m], indices of training samples, or a sampler. batch_max: size of the largest batch.
 
-        order_seed: decides the order of the samples and how they are augmented.
+        order_seed: decides the order of the samples and how they are augmented. class_weights: as in `TrainSpec`.
         """
-        self.sampler = samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed)
         self._dataset = dataset
+        self.weights = weights_for(class_weights, dataset)  # float64[classes]; None where classes are not weighted
+        if isinstance(samples, ChunkSampler):
+            samples.draw_by(self._draw)
+        self.sampler = (
+            samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed, self._draw)
+        )
         self._augmentation = augmentation
         self._seed = np.uint64(order_seed)
         channels = dataset.train_images.shape[-1]
         self._border = np.rint(255 * np.array(dataset.mean or [0.0] * channels)).astype(np.uint8)
         self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), np.uint8)
         self._labels = np.empty(batch_max, np.uint16)
+
+    def _draw(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
+        if self.weights is None:
+            return shuffled(rows, random)
+        return drawn(rows, self._dataset.train_labels, self.weights, random)
+
+    def as_trained_on(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+        """As many of these training samples, int64[m], with each class as frequent as its weight makes it."""
+        return rows if self.weights is None else self._draw(rows, np.random.RandomState(0))
 
     def take(self, dataset: Dataset, more: int) -> None:
         """From the next epoch on, train on the last `more` samples too, by which the data set has grown."""

@@ -44,6 +44,7 @@ from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
+from gossip.training.class_weights import evened
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
 from gossip.training.optimizer import Optimizer
@@ -107,7 +108,7 @@ class Trainer:
         self._spare = np.zeros(0, np.float32)  # as long as x, once drift is corrected
         self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
-        self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation)
+        self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
         self.steps = 0
         self.samples = 0
         self.progress = self._progress_told = self._progress_per_step = 0.0
@@ -139,9 +140,9 @@ class Trainer:
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
             self._judge_by(spread(images, labels, shard.here()))
         elif dataset.is_own:
-            self._shared.add(images, labels, shard)
+            self._shared.add(images, labels, self.batches.as_trained_on(shard))
         else:
-            self._judge_by(spread(images, labels, np.arange(len(labels))))
+            self._judge_by(spread(images, labels, self.batches.as_trained_on(np.arange(len(labels)))))
 
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
@@ -312,7 +313,8 @@ class Trainer:
         self.are_data_alike = not self._dataset.is_own and are_labels_alike(
             own, self._probe_labels, self.policy.config.heterogeneity
         )
-        self._guess_loss = entropy(self._probe_labels)
+        is_weighted = self.batches.weights is not None
+        self._guess_loss = entropy(np.unique(self._probe_labels) if is_weighted else self._probe_labels)
         self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:
@@ -364,7 +366,8 @@ class Trainer:
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes:
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
-            self._shared.add(images, labels, np.arange(len(labels)))
+            rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm
+            self._shared.add(images, labels, rows if self._spec.class_weights == "none" else evened(rows, labels))
             if self._dataset.is_own and not self._dataset.is_given and (fair := self._shared.fair()):
                 self._judge_by(fair)
 

@@ -282,6 +282,8 @@ class NodeConsole(SwarmConsole):
         note = NODE_NOTES.get(event["event"], lambda _: "")(event)
         if note:
             self.note(note)
+        for line in event.get("class_report", {}).get("notes", ()):
+            self.say(line)
 
     def line(self) -> str:
         (row,) = self.view.rows.values()

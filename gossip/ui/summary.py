@@ -9,6 +9,7 @@ from typing import Any
 
 from gossip.history import NodeHistory
 from gossip.runs import RunFolder
+from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNSORTED
 from gossip.spec import Experiment
 from gossip.ui.accuracy_plot import Curve, accuracy_picture, gathered
@@ -58,6 +59,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         )
     if instead := result.get("saved_instead"):
         console.say(f"apart    the nodes' models have not come together, so {instead['node']}'s is saved, not the mean")
+    for line in class_lines(result):
+        console.say(line)
     console.say(f"{result['seconds']:.1f} s of training, {_traffic(result['bytes_by_kind'])}")
     if between := result.get("bytes_between_regions"):
         console.say(f"  {sum(between.values()) / 1e6:.2f} of them between regions")

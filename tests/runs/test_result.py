@@ -119,6 +119,6 @@ def test_a_mean_that_is_far_worse_than_every_model_is_not_what_a_run_leaves(
     run.save_model(model, mean, experiment)
     nodes = [{"id": name, "accuracy": each} for name, each in zip(("n0", "n1", "killed"), (*own, 0.99), strict=True)]
     found = {"nodes": nodes, "accuracy_of_mean_model": of_mean}
-    told = result.keep_best_if_apart(found, experiment, run, models, model)
-    assert told == ({"saved_instead": {"node": saved, "accuracy": 0.95}} if saved else {})
+    told = result.keep_best_if_apart(found, experiment, run, models, model, load_dataset(experiment.recipe))
+    assert told.get("saved_instead") == ({"node": saved, "accuracy": 0.95} if saved else None)
     assert np.array_equal(run.load_model(model), models.get(saved, mean))

@@ -1,0 +1,102 @@
+"""Says what an accuracy hides: skewed classes, classes that are never predicted, a model that only knows the majority.
+
+Every result gets these keys and sentences from here: that of a node, of a swarm, and of `gossip eval`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
+
+MISSED_FROM = 3  # held-out samples of a class; a good model may miss all of fewer by chance
+SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
+NAMES_SHOWN = 5
+
+Counts = Mapping[str, tuple[int, int]]
+"""By class, how many held-out samples a model gets right, and how many there are."""
+
+
+def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], classes: Sequence[str]) -> Counts:
+    """labels, predictions: uint16[n], indices into `classes`."""
+    samples = np.bincount(labels, minlength=len(classes)).tolist()
+    right = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
+    return {name: (right[label], samples[label]) for label, name in enumerate(classes)}
+
+
+def class_report(counts: Counts) -> dict[str, Any]:
+    """A result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
+
+    Classes with 0 samples are named as untested. The report's `notes` are empty where the accuracy hides nothing.
+    """
+    tested = {name: count for name, count in counts.items() if count[1]}
+    if not tested:
+        return {}
+    majority = max(tested, key=lambda name: tested[name][1])
+    report: dict[str, Any] = {
+        "is_skewed": is_skewed(samples for _, samples in tested.values()),
+        "majority_class": majority,
+        "majority_accuracy": tested[majority][1] / sum(samples for _, samples in tested.values()),
+        "beats_majority": _beats_majority(list(tested.values())) if len(tested) > 1 else None,
+        "never_predicted": [name for name, (right, samples) in tested.items() if not right and samples >= MISSED_FROM],
+        "untested": [name for name in counts if name not in tested],
+    }
+    balanced = balanced_accuracy(tested.values())
+    return {"balanced_accuracy": balanced, "class_report": report | {"notes": _notes(tested, balanced, report)}}
+
+
+def class_notes(result: Mapping[str, Any]) -> list[str]:
+    """The sentences of a result's report; none for a result without one."""
+    return list(result.get("class_report", {}).get("notes", ()))
+
+
+def class_lines(result: Mapping[str, Any]) -> list[str]:
+    """The same as lines of a summary."""
+    return [f"{'' if number else 'classes':<9}{note}" for number, note in enumerate(class_notes(result))]
+
+
+def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
+    """Whether the accuracy or the balanced accuracy is measurably above that of always answering the largest class.
+
+    Either will do: a model that was trained with class weights gives up accuracy to find the rare classes.
+    """
+    variances = [right / samples * (1 - right / samples) for right, samples in counts]
+    sizes = [samples for _, samples in counts]
+    error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
+    if sum(right for right, _ in counts) > max(sizes) + SIGMAS * error:
+        return True
+    error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
+    return sum(right / samples for right, samples in counts) > 1 + SIGMAS * error
+
+
+def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:
+    def shown(name: str) -> str:
+        return f"{name} ({tested[name][0]:,} of {tested[name][1]:,})"
+
+    notes = []
+    always = f"always answering {report['majority_class']}"
+    if report["is_skewed"]:
+        weakest = min(tested, key=lambda name: (tested[name][0] / tested[name][1], tested[name][1]))
+        notes.append(f"balanced accuracy {balanced:.1%}, the mean over the classes; the lowest is {shown(weakest)}")
+    if report["beats_majority"] is False:
+        notes.append(f"the model is not measurably better than {always} ({report['majority_accuracy']:.1%})")
+    elif report["is_skewed"]:
+        notes.append(
+            f"the classes are skewed: {always} has an accuracy of {report['majority_accuracy']:.1%}, and a balanced "
+            f"accuracy of {1 / len(tested):.1%}"
+        )
+    if missed := report["never_predicted"]:
+        notes.append(f"never predicted correctly: {_some([shown(name) for name in missed])}")
+    if report["untested"]:
+        notes.append(f"not tested, since no held-out sample has the class: {_some(report['untested'])}")
+    return notes
+
+
+def _some(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")

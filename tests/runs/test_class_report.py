@@ -1,0 +1,54 @@
+"""What results say of skewed classes, and of models that only know the largest one."""
+
+from __future__ import annotations
+
+from gossip.runs.class_report import class_lines, class_notes, class_report
+from gossip.runs.node_result import over_everybodys
+
+
+def test_a_model_that_always_answers_the_majority_is_named_as_such() -> None:
+    result = class_report({"ill": (0, 30), "well": (570, 570)})
+    assert result["balanced_accuracy"] == 0.5
+    assert class_lines(result) == [
+        "classes  balanced accuracy 50.0%, the mean over the classes; the lowest is ill (0 of 30)",
+        "         the model is not measurably better than always answering well (95.0%)",
+        "         never predicted correctly: ill (0 of 30)",
+    ]
+
+
+def test_one_lucky_hit_does_not_beat_the_majority() -> None:
+    report = class_report({"ill": (1, 30), "well": (570, 570)})["class_report"]
+    assert report["beats_majority"] is False and report["never_predicted"] == []
+
+
+def test_a_model_that_finds_the_rare_class_beats_the_majority_with_a_lower_accuracy() -> None:
+    result = class_report({"ill": (21, 30), "well": (399, 570)})
+    assert result["class_report"]["beats_majority"] is True
+    assert "always answering well has an accuracy of 95.0%, and a balanced accuracy of 50.0%" in class_notes(result)[1]
+
+
+def test_a_guess_and_a_lost_class_are_reported_without_skew_too() -> None:
+    assert class_notes(class_report({"a": (52, 100), "b": (51, 100)})) == [
+        "the model is not measurably better than always answering a (50.0%)"
+    ]
+    assert class_notes(class_report({"a": (99, 100), "b": (98, 100), "c": (0, 90)})) == [
+        "never predicted correctly: c (0 of 90)"
+    ]
+
+
+def test_ordinary_results_have_no_notes() -> None:
+    """Neither mild skew, nor a tiny test set, nor a member that holds out a single class."""
+    assert not class_notes(class_report({"died": (95, 110), "survived": (45, 68)}))
+    assert not class_notes(class_report({"a": (2, 2), "b": (2, 2), "c": (0, 2), "d": (2, 2)}))
+    assert not class_notes(class_report({"cat": (40, 40)}))
+    assert class_report({}) == {} and not class_notes({})
+
+
+def test_a_class_without_held_out_samples_is_named() -> None:
+    result = class_report({"ill": (0, 0), "well": (570, 570)})
+    assert class_notes(result) == ["not tested, since no held-out sample has the class: ill"]
+
+
+def test_members_with_their_own_data_report_on_everybodys_samples() -> None:
+    result = over_everybodys({0: (0, 30), 1: (570, 570)}, ("ill", "well"), own_accuracy=1.0)
+    assert result["balanced_accuracy"] == 0.5 and result["class_report"]["never_predicted"] == ["ill"]
