@@ -1,9 +1,10 @@
-"""Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than forty healthy runs.
+"""Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than fifty healthy runs.
 
     python analysis/bench/health.py [--json] [--steps 3000] [--only WORDS] [--set NAME=VALUE ...]
 
 Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is injected at step 500,
-where it does not begin with the run; *after* is how many steps later the first finding came. The others are whole runs
+where it does not begin with the run; *after* is how many steps later the first finding came. *Long*, *very short* and
+*slow* runs have schedules of their own, and are evaluated as a live node would be. The others are whole runs
 of swarms (whole_runs.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
 *cost* is the share of the CPU time of the smallest preset's steps that the checks take. Exit status 1: a false alarm
 or a missed fault.
@@ -29,8 +30,11 @@ import numpy as np
 import whole_runs
 
 from gossip.data.store import Dataset, load_dataset
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
 from gossip.models.presets import PRESETS
 from gossip.spec.experiment import from_table
+from gossip.spec.sections import TrainSpec
 from gossip.training import trainer as trainer_module
 from gossip.training.building import lone_trainer
 from gossip.training.config import HealthConfig
@@ -74,6 +78,60 @@ def play(made: Trainer, steps: int, plant: Callable[[Trainer], None] | None = No
         if not np.isfinite(loss):
             break
     return {"findings": found, "ms_per_step": round(1000 * (time.perf_counter() - began) / (step + 1), 3)}
+
+
+def play_part(made: Trainer, steps: int, run_steps: int, evaluate_every: int) -> dict[str, Any]:
+    """Train for the first `steps` of a run of `run_steps`, with evaluations. Returns the findings, as `play` does."""
+    found = []
+    made.set_progress(0.0, 1 / run_steps)
+    for step in range(steps):
+        made.step()
+        if (step + 1) % evaluate_every == 0:
+            seen = made.look()
+            fields = {"held_out_loss": seen.loss, "accuracy": seen.accuracy, "looked_at": len(seen.predictions)}
+            made.health.on_event("evaluated", fields)
+        while not made.health.findings.empty():
+            found.append((step, made.health.findings.get().kind))
+    return {"findings": found}
+
+
+def table_trainer(seed: int, gap: float) -> Trainer:
+    """The model that is suggested for tables, on two classes whose means are `gap` standard deviations apart."""
+    draw = np.random.default_rng(seed)
+    labels = draw.integers(0, 2, 3_000).astype(np.uint16)
+    values = draw.normal(gap * (labels[:, None] - 0.5), 1.0, (len(labels), 2))
+    rows = np.clip(128 + 20 * values, 0, 255).astype(np.uint8).reshape(-1, 1, 2, 1)
+    layers = resolve_layers(["dense 64", "relu", "dense 64", "relu", "dense classes"], (1, 2, 1), 2)
+    model = build_model(layers, (0.5,), (float(rows.std()) / 255,), batch=32)
+    data = Dataset(rows[:2_000], labels[:2_000], rows[2_000:], labels[2_000:])
+    spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
+    return Trainer(spec, seed, model, data, np.arange(2_000), order_seed=seed)
+
+
+FOR_PICTURES = {  # as suggested for small pictures
+    "model.layers": [
+        "conv 32 3x3 same", "batchnorm", "relu", "maxpool 2", "conv 64 3x3 same", "batchnorm", "relu", "maxpool 2",
+        "conv 64 3x3 same", "batchnorm", "relu", "dense 128", "relu", "dense classes",
+    ],
+    "train.learning_rate": 0.02,
+}  # fmt: skip
+TWO_HOURS = 30_000_000  # steps of a small model
+# By name: the trainer, and the arguments of `play_part`. A slow node is evaluated after every few steps.
+SCHEDULES: dict[str, tuple[Callable[[], Trainer], int, int, int]] = {
+    **{
+        f"long: the start of two hours, table {seed}": (partial(table_trainer, seed, 5.0), 5_000, TWO_HOURS, 5_000)
+        for seed in (1, 2, 3)
+    },
+    "long: the start of two hours, mlp": (partial(trainer, {}), 5_000, TWO_HOURS, 5_000),
+    "long: an easy table to the end": (partial(table_trainer, 1, 5.0), 100_000, 100_000, 2_500),
+    "long: a noisy table to the end": (partial(table_trainer, 1, 0.7), 100_000, 100_000, 2_500),
+    "very short: 20 steps": (partial(trainer, {}), 20, 20, 1),
+    "very short: 100 steps of a table": (partial(table_trainer, 1, 5.0), 100, 100, 2),
+    "slow: mlp, 73 steps": (partial(trainer, {}), 73, 73, 2),
+    "slow: mlp, 300 steps": (partial(trainer, {}), 300, 300, 7),
+    "slow: lenet, 73 steps": (partial(trainer, {"model.preset": "lenet"}), 73, 73, 2),
+    "slow: batchnorm, 73 steps": (partial(trainer, FOR_PICTURES), 73, 73, 2),
+}
 
 
 def cost(steps: int = 20_000) -> float:
@@ -187,6 +245,10 @@ def main() -> None:
     for name, make in healthy().items():
         if given.only in name:
             row = {"run": name, "is_sick": False, **play(make(), given.steps // (10 if "resnet" in name else 1))}
+            tell(row | {"is_right": not row["findings"]})
+    for name, (make, *schedule) in SCHEDULES.items():
+        if given.only in name:
+            row = {"run": name, "is_sick": False, **play_part(make(), *schedule)}
             tell(row | {"is_right": not row["findings"]})
     for runs, is_sick in ((whole_runs.FAULTY_NODES, True), (whole_runs.HEALTHY, False)):
         for name, whole in runs.items():

@@ -172,13 +172,9 @@ def with_faulty_node(change: Callable[[Dataset], Dataset]) -> Play:
     def play(folder: Path) -> Path:
         made = Training._trainer
 
-        def changed(self: Training, shard: int, order_seed: int) -> Trainer:
-            whole = self.dataset
-            try:
-                self.dataset = change(whole) if len(self._trainers) == int(FAULTY[1:]) else whole
-                return made(self, shard, order_seed)
-            finally:
-                self.dataset = whole
+        def changed(self: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
+            is_faulty = len(self._trainers) == int(FAULTY[1:])
+            return made(self, shard, order_seed, change(dataset) if is_faulty else dataset)
 
         Training._trainer = changed  # type: ignore[method-assign]
         try:

@@ -240,9 +240,12 @@ class _TrainingNode:
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
         self.checkpointing.say()
+        self._report_findings()
+        self.model.use_threads(self.cores.threads())
+
+    def _report_findings(self) -> None:
         while not self.trainer.health.findings.empty():
             self.observe("finding", self.trainer.health.findings.get().told())
-        self.model.use_threads(self.cores.threads())
 
     def _on_standard_input(self) -> None:
         """Whatever a launcher writes means that all of its nodes are ready to train."""
@@ -274,6 +277,7 @@ class _TrainingNode:
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
         result = self._save_result(result, trainer.x if is_good else None)
         if result["outcome"] == "finished":
+            self._judge_length(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
         self.observe("finished", result | _line_bytes(self.ledger))
@@ -286,6 +290,14 @@ class _TrainingNode:
         counts = counts_of(labels, predictions, recipe.classes)
         are_all = not recipe.is_own and len(labels) >= recipe.test_samples  # else other samples may have other classes
         return class_report({name: count for name, count in counts.items() if are_all or count[1]})
+
+    def _judge_length(self, result: dict[str, Any]) -> None:
+        """Say so if the run was too short. The others' steps count too: a latecomer has their model."""
+        members = self.loop.engine.node.membership.members.values()
+        steps = max([self.trainer.steps, *(member.status.step for member in members)])
+        target = self.entry.experiment.train.target_accuracy
+        self.trainer.health.on_end(steps, result["accuracy"], result["looked_at"], target)
+        self._report_findings()
 
     def _save_result(self, result: dict[str, Any], x: NDArray[np.float32] | None) -> dict[str, Any]:
         """Save the model and the result in the run's folder. Returns the result, failed if they cannot be written."""

@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -27,6 +28,9 @@ from gossip.training.interface import AnyTrainer
 
 SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
 SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
+# An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
+# which must not postpone the next evaluation by ten times as long.
+SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
@@ -75,6 +79,8 @@ class LiveWorkers:
             self._post(Where.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
             self._post(Where.TRAINER, self._stop)
+        elif isinstance(effect, ev.Evaluate):
+            self._advance([_timed(stage) for stage in self._work.chain(effect)], None, self._post)
         elif not isinstance(effect, _EXCHANGES):
             self._advance(self._work.chain(effect), None, self._post)
         elif self._is_small:
@@ -220,6 +226,18 @@ class LiveWorkers:
         except BaseException as error:  # the main loop raises it: on this thread nobody would see it
             self.failure = error
             self._answer(ev.Tick())
+
+
+def _timed(stage: Stage) -> Stage:
+    """The same stage of an evaluation, whose answer says how long it took."""
+
+    def work(value: Any) -> Any:
+        began, cpu_began = time.monotonic(), time.thread_time()
+        answer = stage.work(value)
+        seconds = min(time.monotonic() - began, SLOWDOWN_MAX * (time.thread_time() - cpu_began))
+        return replace(answer, seconds=seconds) if isinstance(answer, ev.Evaluated) else answer
+
+    return Stage(stage.where, work)
 
 
 class _Once:

@@ -21,6 +21,7 @@ from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import STOPPED, Commands
+from gossip.protocol.run_state.evaluation_budget import EvaluationBudget
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.settings import NodeSettings
 
@@ -68,6 +69,7 @@ class Lifecycle:
         self.alone = BeingAlone(settings, membership)
         self._waits_alone_since: float | None = None  # after training with others
         self._settles_since = math.inf
+        self.evaluation_budget = EvaluationBudget()
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
         self._ramp_steps = 0
@@ -204,9 +206,11 @@ class Lifecycle:
         if self.phase != Phase.TRAINING:
             return []
         effects: list[ev.Effect] = [ev.SetProgress(self._progress.fraction, self._progress.while_s(event.step_s, now))]
-        if self._progress.evaluation_is_due():
-            # Without our status the others would hear of our samples after the end of a short run.
-            effects += [ev.Evaluate(full=False), *self._membership.tell_status(self._links.up)]
+        is_due = self._progress.evaluation_is_due()
+        if self.evaluation_budget.begins_one(is_due, now):
+            effects.append(ev.Evaluate(full=False))
+        if is_due:  # without our status the others would hear of our samples after the end of a short run
+            effects += self._membership.tell_status(self._links.up)
         return effects + (self._settle(now) if self._progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:

@@ -452,6 +452,7 @@ class Node:
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
+        self.life.evaluation_budget.on_evaluated(event.seconds)
         is_last = self.life.final_evaluation.has_begun
         is_first = not self.membership.status.scores
         if event.scores or is_last:

@@ -4,7 +4,8 @@ Each comment says what a field sets, then what a higher and a lower value cost. 
 only those with figures were measured. Nothing here is sent to peers, so nodes with different values can train together.
 `gossip.util.overrides` changes fields by name.
 
-The *chance loss* is that of a model that gives every class the same probability: log(number of classes).
+The *chance loss* is that of a model that gives every class the same probability: log(number of classes). *Full
+steps* are steps weighted by their learning rate: one at a tenth of the peak rate counts as a tenth.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class HealthConfig:
     # have converged.
     near_chance_share: float = 0.5
     # The loss is too high above this multiple of the chance loss. It is the only limit with non-IID data, and before
-    # anything is learned. Higher misses mild divergence. Lower reports the rise after an exchange with non-IID peers.
+    # anything is learned. A loss that has never been below chance must exceed this multiple of its lowest value. Higher
+    # misses mild divergence. Lower reports the rise after an exchange with non-IID peers.
     above_chance_ratio: float = 1.25
     # The loss is also too high once it has lost this share of its fall from the start to its best. With non-IID data,
     # the share of the chance loss that it must exceed to confirm a high held-out loss. Higher misses a partial
@@ -47,15 +49,16 @@ class HealthConfig:
     # Margin on that limit, as a share of the loss at the start. Higher misses small relapses. Lower reports noise while
     # the loss has hardly fallen.
     relapse_margin_share: float = 0.05
-    # Consecutive steps above the limit before a finding. Higher reports later. Lower reports a few bad batches.
+    # Consecutive full steps above the limit before a finding. Higher reports later. Lower reports a few bad batches.
     high_loss_steps: int = 20
     # A high loss is recovering if it falls below this multiple of itself within `high_loss_steps`. Higher takes noise
     # for recovery. Lower reports a new last layer, whose loss starts above chance and falls by itself.
     recovering_ratio: float = 0.98
-    # Consecutive steps above the limit after which the finding is certain, so that a run may be ended for it. Higher
-    # wastes steps on a lost run. Lower ends runs that would have recovered.
+    # Consecutive full steps above the limit after which the finding is certain, so that a run may be ended for it.
+    # Higher wastes steps on a lost run. Lower ends runs that would have recovered.
     certain_after_steps: int = 300
-    # Steps after which a run must have made progress. Higher wastes steps. Lower reports models that start slowly.
+    # Steps after which a run must have made progress, if they amount to half as many full steps, as those of a whole
+    # run do. Higher wastes steps. Lower reports models that start slowly.
     no_progress_steps: int = 1_000
     # A best loss above this share of the chance loss is no progress. Higher misses runs that learn next to nothing.
     # Lower reports hard tasks.
@@ -63,6 +66,11 @@ class HealthConfig:
     # With at most this many classes, "no progress" is not reported where held-out samples are at hand: such labels are
     # often barely predictable. Higher misses shuffled labels. Lower reports healthy models on noisy binary tasks.
     few_classes: int = 3
+    # A run in which no member made this many steps was too short. Higher reports easy tasks that were learned as well
+    # as they can be. Lower keeps quiet about half-trained models.
+    enough_steps: int = 200
+    # That is not reported from this final accuracy up. The trade-off is the same.
+    good_accuracy: float = 0.95
 
     # -- Layers ------------------------------------------------------------------------------------------
 
@@ -107,6 +115,9 @@ class HealthConfig:
     # After an evaluation, their loss must also be above this share of the entropy of this node's labels. Higher misses
     # partly wrong labels. Lower reports data from which the model does learn.
     strange_data_entropy_share: float = 0.8
+    # Fewest steps whose mean loss is compared with held-out losses. Higher never judges short runs. Lower lets a few
+    # hard batches decide.
+    compared_steps_min: int = 10
     # Data are non-IID above this total variation distance between this node's labels and the held-out ones. Then the
     # loss may rise with each exchange. Higher reports such rises. Lower turns off the checks for relapse and
     # overfitting on more nodes.

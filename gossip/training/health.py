@@ -31,6 +31,14 @@ class Layer:
     gradients: list[float] = field(default_factory=list)  # RMS at earlier checks
 
 
+@dataclass(slots=True)
+class _Interval:
+    """The steps since an evaluation."""
+
+    totals: tuple[int, float]  # `LossWatch.totals` at its start
+    held_out: float  # the highest held-out loss at its start or since
+
+
 class Health:
     """One node's health checks. The trainer's thread calls `on_...`; any other thread may take the findings."""
 
@@ -62,6 +70,7 @@ class Health:
         self._step, self._has_high_loss = 0, False
         self._best_held_out = math.inf  # loss
         self._best_accuracy = 0.0
+        self._interval: _Interval | None = None
         self._exchanges = (0, 0)  # completed and failed, at the last status
 
     def on_labels(self, own: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
@@ -77,10 +86,13 @@ class Health:
         self._losses.is_non_iid = not knows_others or label_distance > self._config.non_iid_label_distance
         self._knows_others = knows_others
 
-    def on_loss(self, step: int, loss: float) -> None:
-        self._step = step
-        for finding in self._losses.on_loss(step, loss):
+    def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> None:
+        """rate_share: the step's learning rate over its peak."""
+        self._step, was_stuck = step, self._losses.is_stuck
+        for finding in self._losses.on_loss(step, loss, rate_share):
             self._on_losses(finding)
+        if self._losses.is_stuck and not was_stuck and self._evaluate is not None:
+            self._compare_data(self._losses.mean, self._evaluate().loss, is_certain=True)
 
     def _on_losses(self, finding: Finding) -> None:
         """An evaluation on held-out samples decides whether the model or this node's data cause a high loss."""
@@ -88,7 +100,7 @@ class Health:
             self.findings.put(finding)
             return
         seen = self._evaluate()
-        if self._fits_only_held_out(seen.loss):
+        if self._fits_only_held_out(self._losses.mean, seen.loss):
             self._suspect(True, "", _strange_data(finding.saw, seen.loss), is_certain=True)
         elif finding.kind != "no progress" or self._only_guesses(seen):
             self._has_high_loss = True
@@ -133,7 +145,7 @@ class Health:
 
     def _on_evaluation(self, loss: float, accuracy: float, samples: int) -> None:
         """Loss and accuracy on `samples` held-out samples of all classes."""
-        config, chance_loss = self._config, self._chance_loss
+        config = self._config
         noise = self._noise(accuracy, samples)
         self._best_held_out = min(self._best_held_out, loss)
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
@@ -146,20 +158,60 @@ class Health:
             "the model overfits: it memorises its training samples",
             "a shorter run, a smaller model, or more data" + (", or train.augment" if self._can_augment else ""),
         ))  # fmt: skip
-        has_forgotten = self._best_held_out < self._learned_loss < chance_loss < loss
-        has_collapsed = has_forgotten and own > config.relapse_share * chance_loss and self._losses.is_non_iid
+        if (losses := self._end_interval(loss)) is None:
+            return
+        own, highest = losses
+        has_forgotten = self._best_held_out < self._learned_loss < self._chance_loss < loss
+        has_collapsed = has_forgotten and own > config.relapse_share * self._chance_loss and self._losses.is_non_iid
         self._suspect(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out))
-        misses_own = own > config.strange_data_entropy_share * max(self._label_entropy, self._learned_loss)
-        is_strange = self._fits_only_held_out(loss) and misses_own
-        self._suspect(is_strange, "", _strange_data(f"the loss is {own:.3g} at step {self._step:,}", loss))
+        self._compare_data(own, highest)
+
+    def _end_interval(self, held_out: float) -> tuple[float, float] | None:
+        """(training loss, highest held-out loss) of the same steps; None until there are enough of those.
+
+        Training losses are older than the evaluation that follows them, and while a model learns fast they are far
+        higher for that reason alone. So they are compared with the evaluation before them too.
+        """
+        totals, interval = self._losses.totals, self._interval
+        if interval is None:
+            self._interval = _Interval(totals, held_out)
+            return None
+        interval.held_out = max(interval.held_out, held_out)
+        steps = totals[0] - interval.totals[0]
+        if steps < self._config.compared_steps_min:
+            return None
+        self._interval = _Interval(totals, held_out)
+        # The moving average is the more recent of the two in a long interval.
+        return min((totals[1] - interval.totals[1]) / steps, self._losses.mean), interval.held_out
+
+    def _compare_data(self, own: float, held_out: float, is_certain: bool = False) -> None:
+        """Suspect this node's data if the model misses them, and fits held-out samples. Both are losses."""
+        misses_own = own > self._config.strange_data_entropy_share * max(self._label_entropy, self._learned_loss)
+        is_strange = self._fits_only_held_out(own, held_out) and (misses_own or is_certain)
+        saw = f"the loss is {own:.3g} at step {self._step:,}"
+        self._suspect(is_strange, "", _strange_data(saw, held_out), is_certain)
+
+    def on_end(self, steps: int, accuracy: float, samples: int, target_accuracy: float = 0.0) -> None:
+        """The run is over. steps: of the member that made most. accuracy: at the end, on `samples` held-out samples.
+
+        target_accuracy: at which the run was meant to end; 0 for none.
+        """
+        config = self._config
+        is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._noise(accuracy, samples)
+        self._suspect(steps < config.enough_steps and not is_good, "", Finding(
+            "too few steps",
+            f"the run ended after only {steps:,} step{'s' * (steps != 1)}",
+            "a model needs hundreds or thousands to learn, so this one is probably far from its best",
+            "a longer run (--time, train.samples), a smaller model, or a machine that is less busy",
+        ), is_certain=True)  # fmt: skip
 
     def _noise(self, accuracy: float, samples: int) -> float:
         """By how much an accuracy that was measured on `samples` samples may be off."""
         return self._config.accuracy_noise_sigmas * math.sqrt(max(accuracy * (1 - accuracy), 0.01) / max(1, samples))
 
-    def _fits_only_held_out(self, held_out: float) -> bool:
+    def _fits_only_held_out(self, own: float, held_out: float) -> bool:
         """Whether the model fits held-out samples far better than this node's own."""
-        limit = min(self._learned_loss, self._losses.mean / self._config.strange_data_loss_ratio)
+        limit = min(self._learned_loss, own / self._config.strange_data_loss_ratio)
         return self._knows_others and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:

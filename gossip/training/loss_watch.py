@@ -2,6 +2,10 @@
 
 Losses are compared with the chance loss, log(number of classes), and not with the first ones. The chance loss is the
 same for a node that starts, restarts, joins late or fine-tunes a trained model. Knows numbers only.
+
+Two rules keep the schedule of the learning rate from causing alarms. A loss is given time to fall in *full steps*: a
+step at a tenth of the peak rate counts as a tenth, so the warm-up of a long run is not taken for a stall. And the rate
+is blamed only for a loss that has risen: random weights often begin far above the chance loss.
 """
 
 from __future__ import annotations
@@ -10,6 +14,8 @@ import math
 from dataclasses import dataclass
 
 from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
+
+MEAN_RATE_SHARE = 0.5  # of the peak, over a whole run: both the linear warm-up and the cosine have this mean
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,40 +37,62 @@ class Finding:
         return told | ({"is_certain": True} if self.is_certain else {})
 
 
+@dataclass(slots=True)
+class _HighLoss:
+    """Consecutive steps with a loss above the limit."""
+
+    since_step: int
+    since: float  # in full steps, like the next
+    checked_at: float
+    checked_loss: float  # the average at that time
+
+
 class LossWatch:
     """Call `on_loss` with each loss, which takes about a microsecond. Each kind of finding is reported once."""
 
     def __init__(self, chance_loss: float, config: HealthConfig = HEALTH_DEFAULTS) -> None:
         """chance_loss: of a model that gives every class the same probability; infinite where there is none."""
         self.mean = 0.0  # moving average of the losses
+        self.totals = 0, 0.0  # number and sum of all losses; one tuple, so that another thread reads a matching pair
         self.is_non_iid = False  # if so, the loss may rise with each exchange
+        self.is_stuck = False  # the loss began above chance, and has neither risen nor come down
         self._config = config
         self._chance_loss = chance_loss
         self._start_loss = chance_loss  # or the first average, if the model starts untrained and that is lower
-        self._count, self._high_steps, self._spread = 0, 0, 0.0
-        self._before = self._best = math.inf  # the average `high_loss_steps` ago, and the lowest one
+        self._first = math.inf  # the only loss that no step has influenced
+        self._spread = 0.0
+        self._full_steps = 0.0
+        self._high: _HighLoss | None = None
+        self._best = math.inf  # the lowest average
         self._is_untrained = False
         self._reported: set[str] = set()
 
-    def on_loss(self, step: int, loss: float) -> list[Finding]:
-        """The findings that this loss leads to, mostly none."""
+    def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> list[Finding]:
+        """The findings that this loss leads to, mostly none. rate_share: the step's learning rate over its peak."""
         if not math.isfinite(loss):
             return self._once(not_finite(step, loss))
         config = self._config
-        self._count += 1
-        if self._count <= config.settling_steps:
-            self.mean += (loss - self.mean) / self._count
-            self._spread += (abs(loss - self.mean) - self._spread) / self._count
+        count = self.totals[0] + 1
+        self.totals = count, self.totals[1] + loss
+        self._full_steps += min(1.0, rate_share)
+        if count <= config.settling_steps:
+            self.mean += (loss - self.mean) / count
+            self._spread += (abs(loss - self.mean) - self._spread) / count
             self._best = self.mean
-            if self._count == config.initial_steps:
+            if count == 1:
+                self._first = loss
+            if count == config.initial_steps:
                 self._is_untrained = self.is_near_chance
-            if self._count == config.settling_steps and self._is_untrained:
+            if count == config.settling_steps and self._is_untrained:
                 self._start_loss = min(self._chance_loss, self.mean)
             return []
         self._spread += config.loss_spread_weight * (abs(loss - self.mean) - self._spread)
         self.mean += config.loss_average_weight * (loss - self.mean)
         self._best = min(self._best, self.mean)
-        return self._on_high(step) if self.mean > self._limit() else self._on_low(step)
+        if self.mean > self._limit():
+            return self._on_high(step)
+        self._high = None
+        return self._check_progress(step)
 
     @property
     def is_near_chance(self) -> bool:
@@ -83,26 +111,32 @@ class LossWatch:
         relapse = best + config.relapse_share * (start - best) + config.relapse_margin_share * start + self._spread
         return min(above_chance, relapse)
 
+    def _has_risen(self) -> bool:
+        """Whether a high loss was clearly lower before, or below chance."""
+        limit = self._config.above_chance_ratio * min(self._first, self._best) + self._spread
+        return self._best < self._chance_loss or self.mean > limit
+
     def _on_high(self, step: int) -> list[Finding]:
-        config = self._config
-        self._high_steps += 1
-        if self._high_steps == 1:
-            self._before = self.mean
-        if self._high_steps % config.high_loss_steps:
+        config, now = self._config, self._full_steps
+        high = self._high = self._high or _HighLoss(step, now, now, self.mean)
+        if now - high.checked_at < config.high_loss_steps:
             return []
-        is_recovering, self._before = self.mean < config.recovering_ratio * self._before, self.mean
-        if is_recovering:
-            self._high_steps = 0
+        if self.mean < config.recovering_ratio * high.checked_loss:
+            self._high = None
             return []
-        if self._high_steps >= config.certain_after_steps:
-            return self._once(_stays_high(step, self._high_steps, self.mean, self._best))
+        high.checked_at, high.checked_loss = now, self.mean
+        if not self._has_risen():
+            self.is_stuck, self._high = True, None
+            return self._check_progress(step)
+        if now - high.since >= config.certain_after_steps:
+            return self._once(_stays_high(step, step - high.since_step, self.mean, self._best))
         if self.mean > config.above_chance_ratio * self._chance_loss:
             return self._once(_above_chance(step, self.mean, self._chance_loss))
         return self._once(far_above_best(step, self.mean, self._best))
 
-    def _on_low(self, step: int) -> list[Finding]:
-        self._high_steps = 0
-        if self._count > self._config.no_progress_steps and self._has_learned_nothing():
+    def _check_progress(self, step: int) -> list[Finding]:
+        steps = min(self.totals[0], self._full_steps / MEAN_RATE_SHARE)
+        if steps > self._config.no_progress_steps and self._has_learned_nothing():
             return self._once(_no_progress(step, self.mean, self._chance_loss))
         return []
 
@@ -153,7 +187,7 @@ def _above_chance(step: int, mean: float, chance_loss: float) -> Finding:
 def _stays_high(step: int, steps: int, mean: float, best: float) -> Finding:
     return Finding(
         "loss stays high",
-        f"for {steps} steps the loss has not come down: it is {mean:.3g} at step {step:,}, and was {best:.3g}",
+        f"for {steps:,} steps the loss has not come down: it is {mean:.3g} at step {step:,}, and was {best:.3g}",
         "the model has lost what it had learned",
         "an earlier checkpoint, and half the learning rate",
         is_certain=True,

@@ -228,9 +228,9 @@ class Trainer:
         loss = self._loss_and_grad(images, labels)
         if self.policy.trust.on_own_loss(loss, self.x, self.replica.mixer.ref):
             loss = self._loss_and_grad(images, labels)
-        self.health.on_loss(self.steps, loss)
+        rate = self._learning_rate()
+        self.health.on_loss(self.steps, loss, rate / self.learning_rate if rate else 0.0)
         if math.isfinite(loss):
-            rate = self._learning_rate()
             # Steps at both ends of the schedule are meant to be tiny.
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
             if self.rate_scale > 1.0:  # averaging removes noise, but does not help against a steep loss

@@ -201,7 +201,7 @@ class SwarmConsole:
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
         self._line_at = 0.0
-        self._has_suggested_scaling = False
+        self._has_suggested_scaling = self._has_said_too_short = False
 
     def __enter__(self) -> SwarmConsole:
         return self
@@ -214,7 +214,9 @@ class SwarmConsole:
 
     def on_event(self, event: Event) -> None:
         self.view.on_event(event)
-        if event["event"] == "finding":
+        is_too_short = event["event"] == "finding" and event.get("kind") == "too few steps"  # all nodes find the same
+        if event["event"] == "finding" and not (is_too_short and self._has_said_too_short):
+            self._has_said_too_short |= is_too_short
             self.say(f"{event['node']}: {event['saw']}: {event['means']}. Try: {event['try']}")
         if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
             self._has_suggested_scaling = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +60,14 @@ def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     """Whether LeNet counts as a small model."""
     monkeypatch.setattr("gossip.live.workers.SMALL_MODEL_MAX", request.param)
     return request.param > 0
+
+
+def test_an_evaluation_says_how_long_it_took() -> None:
+    """The core spaces evaluations by that."""
+    loop, began = Loop(make_trainer()), time.monotonic()
+    loop.workers.submit(ev.Evaluate(full=False))
+    assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.monotonic() - began
+    loop.workers.close()
 
 
 def test_steps_are_reported_and_stop_when_told() -> None:

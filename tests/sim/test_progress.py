@@ -173,6 +173,24 @@ def test_a_run_bounded_by_time() -> None:
     assert all(EVALUATIONS - 2 <= len(node.said("evaluated")) <= EVALUATIONS for node in swarm.nodes.values())
 
 
+class _SlowToEvaluate(IdleWorkers):
+    """Its evaluations say how long they took, as a live node's do."""
+
+    SECONDS = 0.2
+
+    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+        is_evaluation = isinstance(effect, ev.Evaluate)
+        return ev.Evaluated(0.5, 1.0, 1, seconds=self.SECONDS) if is_evaluation else super()._answer_to(effect)
+
+
+def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
+    """All forty would take eight of the run's ten seconds."""
+    swarm = SimSwarm(1, SwarmSettings(time_s=10.0))
+    swarm.add("n0", (), Timing(step_s=STEP_S), lambda machine: _SlowToEvaluate(swarm.world, machine, 8, 32))
+    assert swarm.run(30, lambda: not swarm.alive())
+    assert 0.7 < len(swarm.nodes["n0"].said("evaluated")) * _SlowToEvaluate.SECONDS <= 1.0
+
+
 class _Good(IdleWorkers):
     """Its evaluations get better and better; an idle node's are always the same."""
 

@@ -94,6 +94,13 @@ def test_a_run_of_a_second_has_everybody_in_it_and_ends_near_its_samples(
     assert one["accuracy"] == result["nodes"][2]["accuracy"]
 
 
+@pytest.mark.slow
+def test_a_run_of_ten_steps_says_once_that_it_was_too_short(start: Start, write_spec: WriteSpec) -> None:
+    run = start("train", str(write_spec(train_samples=320)), "--nodes", "2")
+    assert run.wait(60.0) == 0
+    assert run.out.read_text().count("the run ended after only") == 1, run.story()
+
+
 def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_and_reads_an_image(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:

@@ -96,6 +96,63 @@ def test_overfitting_needs_a_falling_accuracy() -> None:
     assert finding.kind == "overfitting" and "train.augment" in finding.advice
 
 
+def test_a_long_warm_up_is_no_fault() -> None:
+    """Random weights give twice the chance loss, and for thousands of steps the rate is too low to change that."""
+    draw = random.Random(1)
+    for first in (2 * CHANCE_LOSS, CHANCE_LOSS):
+        watch = LossWatch(CHANCE_LOSS)
+        assert not any(watch.on_loss(step, draw.gauss(first, 0.2), step / 6e6) for step in range(5_000))
+
+
+def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
+    """Nor has the model "lost what it had learned", for which the board would halve a rate that is too low."""
+    assert [kind for _, kind in kinds([2 * CHANCE_LOSS] * 1_500)] == ["no progress"]
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"), [(CHANCE_LOSS, "no progress"), (4 * CHANCE_LOSS, "loss above its start")]
+)
+def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) -> None:
+    watch, warm_up_steps = LossWatch(CHANCE_LOSS), 200_000
+    losses = [CHANCE_LOSS] * 100 + [later] * (warm_up_steps // 10)
+    found = [each.kind for step, loss in enumerate(losses) for each in watch.on_loss(step, loss, step / warm_up_steps)]
+    assert found[:1] == [expected]
+
+
+@pytest.mark.parametrize(("own_floor", "expected"), [(0.1, []), (2.5, ["strange data"])])
+def test_old_training_losses_are_not_compared_with_a_new_model(own_floor: float, expected: list[str]) -> None:
+    """A slow node is evaluated every other step, while its average loss still holds those of the untrained model."""
+    health = Health({}, CHANCE_LOSS)
+    health.on_labels(np.arange(100) % 10, np.arange(100) % 10)
+    for step in range(73):
+        falling = 6 * math.exp(-step / 8)
+        health.on_loss(step, falling + own_floor)
+        if step % 2:
+            health.on_event(*evaluated(falling + 0.1, 0.9))
+    assert found_in(health) == expected
+
+
+@pytest.mark.parametrize(
+    ("steps", "accuracy", "target", "is_said"),
+    [(73, 0.6, 0.0, True), (73, 0.6, 0.9, True), (73, 0.99, 0.0, False), (73, 0.79, 0.8, False), (900, 0.6, 0, False)],
+)
+def test_a_run_that_was_too_short_says_so(steps: int, accuracy: float, target: float, is_said: bool) -> None:
+    health = Health({}, CHANCE_LOSS)
+    health.on_end(steps, accuracy, 1_000, target)
+    assert found_in(health) == ["too few steps"] * is_said
+
+
+def test_the_trainer_tells_how_far_the_warm_up_is() -> None:
+    """The first thousand steps of ten million change nothing, and are not meant to."""
+    draw = np.random.default_rng(1)
+    images, labels = draw.integers(0, 255, (400, 1, 4, 1), np.uint8), draw.integers(0, 10, 400).astype(np.uint16)
+    model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 10), (0.5,), (0.1,), batch=32)
+    trainer = Trainer(TrainSpec(), 1, model, Dataset(images, labels, images, labels), np.arange(400), order_seed=1)
+    trainer.set_progress(0.0, 1e-7)
+    assert np.mean([trainer.step() for _ in range(1_100)]) > 1.25 * CHANCE_LOSS
+    assert found_in(trainer.health) == []
+
+
 def test_one_node_has_wrong_labels() -> None:
     """The swarm's model is right about all other samples, so no learning rate is to blame."""
     right = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))

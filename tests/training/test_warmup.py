@@ -14,7 +14,7 @@ import gossip
 
 # A kernel that an earlier test has left in the disk cache is loaded silently, so signatures are compared.
 CODE = """
-import gc, tempfile
+import gc, os, tempfile
 import numpy as np
 from numba.core.dispatcher import Dispatcher
 import gossip
@@ -22,6 +22,7 @@ from gossip.kernels import optimizer
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
 from gossip.spec import from_table
+from gossip.spec.own_data import experiment_for
 from gossip.training.warmup import warm_up
 def ready():
     kernels = [each for each in gc.get_objects() if issubclass(type(each), Dispatcher)]
@@ -44,6 +45,12 @@ for name in ("sgd", "adamw"):
     table["train"] = {"samples": 2000, "optimizer": name, "learning_rate": 0.01, "augment": ["crop 1"]}
     with tempfile.TemporaryDirectory() as folder:
         gossip.simulate(from_table(table), nodes=3, step_s=0.05, together=True, folder=folder)
+draw = np.random.default_rng(1)
+for samples in (draw.integers(0, 255, (60, 12, 12, 3), np.uint8), draw.normal(size=(60, 4))):  # pictures; a table
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["GOSSIP_CACHE"] = folder
+        own = experiment_for(samples, np.arange(60) % 3, 2, {"train.samples": 1000})
+        gossip.simulate(own, nodes=2, step_s=0.05, together=True, folder=folder + "/run")
 print(sorted({name for name, _ in ready() - before}))
 """
 
@@ -71,7 +78,10 @@ print(compiled)
 
 @pytest.mark.slow
 def test_a_run_compiles_nothing_that_warm_up_left() -> None:
-    """Else a node would stall silently for seconds, at its start or in its first exchange."""
+    """Else a node would stall silently for seconds, at its start or in its first exchange.
+
+    Those seconds count as the run's, and a busy machine multiplies them.
+    """
     run = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
     assert run.stdout.strip() == "[]"

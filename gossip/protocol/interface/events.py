@@ -170,6 +170,7 @@ class Evaluated:
     loss: float
     samples: int  # how many held-out samples were evaluated
     scores: tuple[Score, ...] = ()  # the same by class, where these are samples that only this node has
+    seconds: float = 0.0  # that it took; 0 in a simulation
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """The progress of a run, from 0 to 1: it sets the learning rate, the times of evaluations, and the end.
 
 A run is limited by samples, by time, or by both; its progress is the larger of the two shares. So a run of ninety
-seconds, too, has all of its forty evaluations and the whole cosine schedule of its learning rate.
+seconds, too, has the whole cosine schedule of its learning rate, and forty evaluations if it can afford them.
 """
 
 from __future__ import annotations
