@@ -179,7 +179,8 @@ def begin(
 
     data, labels: images or rows, and what they are; or the path of a folder or table. They stay on this machine.
     on_ticket: called with the ticket that others `join` with. classes: that they may bring, beside those in the data.
-    time: how long to train, "10 min" unless given. share: the part of the data that goes to all members, such as "1%".
+    time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
+    share: the part of the data that goes to all members, such as "1%".
     listen: the address to accept members at, "tcp://0.0.0.0:7700" unless given. folder: where to keep the run. Ctrl-C
     leaves the swarm, and returns too. Raises GossipError.
     """

@@ -132,3 +132,13 @@ def test_what_is_shared_has_something_of_every_class(swarm: Experiment) -> None:
 def test_one_class_alone_is_no_swarm() -> None:
     with pytest.raises(GossipError, match="only the class cat; name those that others will bring"):
         begin_with(images("cat"), ["cats"])
+
+
+def test_only_a_run_without_a_given_time_ends_early(swarm: Experiment, tmp_path: Path) -> None:
+    """One that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
+    timed = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
+    assert from_canonical(swarm.canonical()).train.early_stop_after_s == 120
+    assert b"early_stop" not in timed.canonical()
+    for begun in (timed, swarm):
+        (tmp_path / "spec.toml").write_text(begun.to_toml())
+        assert swarm.as_begun(tmp_path / "spec.toml").hash == begun.hash

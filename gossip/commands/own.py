@@ -63,7 +63,7 @@ time = click.option(
     "--time",
     default="",
     metavar="DURATION",
-    help='With DATA that begins a swarm: how long it trains.  [default: "10 min"]',
+    help="With DATA that begins a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
 )
 OPTIONS = (
     classes,

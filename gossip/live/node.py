@@ -108,6 +108,11 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if isinstance(data, OwnData | GivenData):
             for line in data.story(begins=past is None and ticket is None):
                 console.say(line)
+            if (train := live.entry.experiment.train).early_stop_after:
+                console.say(
+                    f"others have at least {train.early_stop_after} of training to join; after that the run ends when "
+                    "the common model stops improving" + f", and after {train.time} at the latest" * bool(train.time)
+                )
         if isinstance(data, OwnData):
             machine = machine.settled(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)

@@ -25,6 +25,7 @@ class Evaluation:
     accuracy: float
     predictions: NDArray[np.uint16]
     scores: tuple[tuple[int, int, int], ...] = ()  # class, right, samples, where only this node has these samples
+    common: tuple[float, float] | None = None  # accuracy and loss of the swarm's common model on the same samples
 
     @staticmethod
     def of_all(parts: Sequence[Evaluation]) -> Evaluation:

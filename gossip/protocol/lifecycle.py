@@ -70,6 +70,7 @@ class Lifecycle:
         self._waits_alone_since: float | None = None  # after training with others
         self._settles_since = math.inf
         self.evaluation_budget = EvaluationBudget()
+        self._has_told_cooldown = False
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
         self._ramp_steps = 0
@@ -284,6 +285,10 @@ class Lifecycle:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_waited_enough(now):
                 return effects + self.finish(OTHERS_LEFT + f"; {LAST_COMMON}" * self.alone.guards_model, now)
+        if self.phase == Phase.TRAINING and self._progress.is_cooling_down and not self._has_told_cooldown:
+            self._has_told_cooldown = True
+            left_s = (1.0 - self._progress.fraction) / self._progress.while_s(1.0, now)
+            effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
         hopeless = self.joiner.why_hopeless(self._progress, now, self._commands.is_stopped)
         is_back = self._settings.resumed and not self.has_state

@@ -82,7 +82,12 @@ class Node:
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
-            self.membership, settings.samples_total, settings.time_s, settings.target_accuracy, settings.plateau
+            self.membership,
+            settings.samples_total,
+            settings.time_s,
+            settings.target_accuracy,
+            settings.plateau,
+            settings.early_stop_after_s,
         )
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
         self.shared = SharedSamples(settings.shared, settings.incarnation)
@@ -458,6 +463,8 @@ class Node:
         if event.scores or is_last:
             self.scores.on_evaluated(event.scores, is_last=is_last)
         accuracy = self.scores.accuracy()
+        if event.common is not None:
+            self.progress.on_common_evaluation(*event.common, self.life.done.steps)
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now)
         effects = self.reports.on_evaluated(event)
         if event.scores and (is_first or is_last):

@@ -20,6 +20,7 @@ class RunSettings:
     time_s: float = math.inf  # the run ends after this time
     target_accuracy: float = 0.0  # the run ends at this accuracy; 0 for none
     plateau: int = 0  # the run ends after this many evaluations without progress; 0 for never
+    early_stop_after_s: float = math.inf  # from then on the run ends once the common model stops improving
     every_steps: int  # local steps between two exchanges
     blocks: float  # share of the model in one exchange
     bits: int = 4  # per parameter in an exchange

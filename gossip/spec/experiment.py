@@ -45,6 +45,7 @@ ADDED_KEYS = (
     ("data", "share", ""),
     ("model", "torch", ()),
     ("train", "scaling", "none"),
+    ("train", "early_stop_after", ""),
     ("train", "class_weights", "auto"),
 )
 
@@ -144,7 +145,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
 
     def as_begun(self, stored: Path) -> Experiment:
-        """The same experiment, without scaling or class weights if the run was begun by a version that had none.
+        """The same experiment, without the keys of [train] that the version which began the run did not have.
 
         Shipped and suggested experiments have gained those keys, and the same command must still resume their runs.
         stored: the run's copy of its experiment, from `to_toml`; it need not exist.
@@ -348,6 +349,7 @@ def _experiment(
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
     quantities: tuple[tuple[str, str, Callable[[str], float]], ...] = (
         ("train.time", train.time, seconds_of),
+        ("train.early_stop_after", train.early_stop_after, seconds_of),
         ("node.upload", node.upload, bytes_per_s_of),
         ("node.data_memory", node.data_memory, bytes_of),
         ("node.data_disk", node.data_disk, bytes_of),

@@ -37,7 +37,8 @@ from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepar
 from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
-TIME = "10 min"  # that such a run takes unless told otherwise: the others need time to join
+TIME = "10 min"  # that such a run takes at most, unless told otherwise
+JOIN_TIME = "2 min"  # that latecomers have before it may end early; by then the learning rate has reached its peak
 KNOWN_FROM = 5  # rows that have a word, before others may see it
 CATEGORY_FROM = 0.8  # of a column's rows have such words
 STRANGE = 0.9  # of somebody's rows lie beyond the range of the swarm's
@@ -83,8 +84,8 @@ class Own:
 def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
     """An experiment for a swarm that begins with these data. Its [node] section has them, prepared.
 
-    classes: that other members may bring. time: how long it takes, TIME unless given. changes: as for `load`.
-    Raises GossipError.
+    classes: that other members may bring. time: how long it takes; "" for until the model stops improving, after
+    JOIN_TIME at the earliest and TIME at the latest. changes: as for `load`. Raises GossipError.
     """
     source, mark = own.open("", classes)
     if source.columns:
@@ -115,7 +116,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         raise DataError(f"{prepared.folder / FORM}: cannot be written ({cause(error)})") from error
     table = suggested(prepared, name, nodes=1)
     table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
-    table["train"] |= {"samples": SAMPLES, "time": time or TIME}
+    table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
     table["train"].pop("class_weights", None)  # "auto": each member decides by its own data, and 0.3.0 can join
     table["node"] = {"data_dir": str(prepared.folder)}
     return from_table(table, changes, name)

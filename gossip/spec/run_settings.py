@@ -19,6 +19,7 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         time_s=train.time_s,
         target_accuracy=train.target_accuracy,
         plateau=train.plateau,
+        early_stop_after_s=train.early_stop_after_s,
         every_steps=exchange.every_steps_first,
         blocks=exchange.blocks_first,
         bits=exchange.bits,

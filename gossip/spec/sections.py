@@ -71,6 +71,10 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
             ge=0, le=1000, description="early stopping: how many evaluations without progress end the run; 0 for never"
         ),
     ] = 0
+    early_stop_after: Annotated[
+        str,
+        Meta(description='a time such as "2 min", from which on the run ends once it stops improving; "" for never'),
+    ] = ""
     batch: Annotated[
         Annotated[int, Meta(ge=1, le=65_536)] | Literal["auto"],
         Meta(description='a whole number from 1 to 65536, or "auto"'),
@@ -109,6 +113,11 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def time_s(self) -> float:
         """The time limit of the run; inf for none."""
         return seconds_of(self.time) if self.time else math.inf
+
+    @property
+    def early_stop_after_s(self) -> float:
+        """The run time from which on the run ends once the common model stops improving; inf for never."""
+        return seconds_of(self.early_stop_after) if self.early_stop_after else math.inf
 
     @property
     def batch_first(self) -> int:

@@ -219,7 +219,7 @@ class EffectStages:
     def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
         def evaluate(_: None) -> ev.Evaluated:
             found = self._trainer.evaluate(full=effect.full)
-            return ev.Evaluated(found.accuracy, found.loss, len(found.predictions), found.scores)
+            return ev.Evaluated(found.accuracy, found.loss, len(found.predictions), found.scores, common=found.common)
 
         return [Stage(Where.TRAINER, evaluate)]
 

@@ -339,7 +339,15 @@ class Trainer:
 
     def evaluate(self, *, full: bool) -> Evaluation:
         """Loss and accuracy on all held-out samples, or as `look` finds them."""
-        return Evaluation.of_all(list(self.evaluate_in_slices())) if full else self.look()
+        if full:
+            return Evaluation.of_all(list(self.evaluate_in_slices()))
+        found = common = self.look()
+        if not self._spec.early_stop_after:
+            return found
+        if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
+            images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
+            common = self.model.evaluate(self.replica.mixer.ref, images, labels)
+        return replace(found, common=(common.accuracy, common.loss))
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge the donors of the state that is being loaded: `Replica.compare_donors` on some held-out samples."""

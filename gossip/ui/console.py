@@ -362,6 +362,10 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         if e.get("has_trained")
         else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
     ),
+    "cooldown": lambda e: (
+        f"the common model has stopped improving: the learning rate comes down, and the run ends in "
+        f"{e.get('left_s', 0.0):.0f} s"
+    ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
     "donor_doubted": lambda e: f"the model is less accurate than members say: asking others than {_peer(e)}",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
-from gossip.data.recipes import find_recipe
-from gossip.data.store import Dataset, load_dataset
+from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.protocol.interface.messages import Phase
@@ -21,18 +21,25 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
 
-class Members:
-    """A swarm on the glyphs, in which each member has some classes. is_own: of the held-out samples too."""
+def clouds(spread: float) -> Dataset:
+    """Four classes in a plane, as pictures of two pixels. Neighbours overlap from a spread of about 15 on."""
+    labels = np.arange(4_000) % 4
+    middles = np.array([(80, 80), (80, 170), (170, 80), (170, 170)])[labels]
+    rows = np.random.default_rng(1).normal(middles, spread).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1)
+    return Dataset(rows[:3_000], labels[:3_000], rows[3_000:], labels[3_000:])
 
-    def __init__(
-        self, step_s: float, is_own: bool = True, learning_rate: float = 0.05, seed: int = 1, **settings: Any
-    ) -> None:
-        self.recipe = find_recipe("glyphs")
-        self.data = load_dataset(self.recipe)
+
+class Members:
+    """A swarm in which each member has some classes of `data`. is_own: of the held-out samples too."""
+
+    def __init__(self, data: Dataset, step_s: float, is_own: bool = True, seed: int = 1, **settings: Any) -> None:
+        self.data = data
         self.pace, self.is_own, self.seed = Timing(step_s=step_s), is_own, seed
-        self.spec = TrainSpec(learning_rate=learning_rate, weight_decay=0.003)
+        self.spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
+        if after_s := settings.get("early_stop_after_s"):
+            self.spec = msgspec.structs.replace(self.spec, early_stop_after=f"{after_s} s")
         self.trainers: dict[str, Trainer] = {}
-        fragments = self._trainer(range(10)).replica.fragments
+        fragments = self._trainer(range(4)).replica.fragments
         shared = SwarmSettings(every_steps=4, blocks=1.0, fragments=fragments, holds_out_own=is_own, **settings)
         self.swarm = SimSwarm(seed, shared, NetworkModel(delay_s=0.002))
 
@@ -50,14 +57,14 @@ class Members:
         return trainer.model.evaluate(x, self.data.test_images, self.data.test_labels).accuracy
 
     def _trainer(self, classes: range) -> Trainer:
-        recipe = self.recipe
-        data: Dataset = self.data
+        data = self.data
         if self.is_own:
             kept = np.flatnonzero(np.isin(data.test_labels, classes))[:200]
             data = replace(data, test_images=data.test_images[kept], test_labels=data.test_labels[kept], is_own=True)
-        layers = resolve_layers(["dense 32", "relu", "dense classes"], recipe.shape, len(recipe.classes))
+        count = int(data.train_labels.max()) + 1
+        layers = resolve_layers(["dense 32", "relu", "dense classes"], data.train_images.shape[1:], count)
         shard = np.flatnonzero(np.isin(data.train_labels, classes))
-        model = build_model(layers, recipe.mean, recipe.std)
+        model = build_model(layers, (0.5,), (0.25,))
         return Trainer(self.spec, self.seed, model, data, shard, order_seed=classes.start)
 
 
@@ -65,9 +72,9 @@ class Members:
 @pytest.mark.parametrize(("is_own", "event"), [(True, "crash"), (False, "crash"), (True, "crash, then Ctrl-C")])
 def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: bool, event: str) -> None:
     """It notices a crash only after hundreds of steps, which are enough to forget the other one's classes."""
-    members = Members(0.005, is_own, time_s=12.0)
-    members.add("a", range(5))
-    members.add("b", range(5, 10))
+    members = Members(clouds(15), 0.005, is_own, time_s=12.0)
+    members.add("a", range(2))
+    members.add("b", range(2, 4))
     members.swarm.run(4)
     before = members.accuracy("a", of_mean=True)
     members.swarm.kill("b")
@@ -77,4 +84,31 @@ def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: boo
     else:
         members.swarm.run(2)
         members.swarm.stop("a")
-    assert before > 0.7 and members.accuracy("a") > before - 0.05
+    assert before > 0.95 and members.accuracy("a") > before - 0.05
+
+
+def test_the_common_model_is_tested_without_a_members_own_latest_steps() -> None:
+    """A member's copy learns its one class in a few steps. That says nothing of what the swarm has learnt."""
+    members = Members(clouds(10), 0.01, time_s=600.0, early_stop_after_s=120.0)
+    members.add("a", range(1))
+    trainer = members.trainers["a"]
+    before = trainer.evaluate(full=False)
+    trainer.set_progress(0.2, 0.0)
+    for _ in range(50):
+        trainer.step()
+    after = trainer.evaluate(full=False)
+    assert after.accuracy == 1.0 and after.loss < before.loss / 10
+    assert after.common == (before.accuracy, before.loss)
+
+
+@pytest.mark.slow
+def test_a_run_that_ends_early_has_learnt_the_classes_of_a_latecomer() -> None:
+    """The best possible accuracy on these clouds is 0.93."""
+    members = Members(clouds(25), 0.1, time_s=600.0, early_stop_after_s=120.0)
+    members.add("a", range(2))
+    members.add("b", range(2, 3))
+    members.swarm.run(110)
+    members.add("c", range(3, 4))
+    assert members.swarm.run(370, lambda: not members.swarm.alive())
+    assert min(map(members.accuracy, "abc")) > 0.915
+    assert all(trainer.progress > 0.99 for trainer in members.trainers.values()), "the learning rate has come down"

@@ -38,6 +38,7 @@ REFUSED = {
     "model.init_sha256": "it follows from model.init",
     "train.time": "a trial ends after a set number of samples, so that the machine's load does not affect the result",
     "train.target_accuracy": "a trial ends after its samples",
+    "train.early_stop_after": "a trial ends after its samples, or early with --stop-early",
     "train.plateau": "a trial ends after its samples, or early with --stop-early",
 }
 REFUSED_SECTIONS = ("exchange", "node")

@@ -171,6 +171,7 @@ class Evaluated:
     samples: int  # how many held-out samples were evaluated
     scores: tuple[Score, ...] = ()  # the same by class, where these are samples that only this node has
     seconds: float = 0.0  # that it took; 0 in a simulation
+    common: tuple[float, float] | None = None  # accuracy and loss of the common model, in a run that may end early
 
 
 @dataclass(frozen=True, slots=True)

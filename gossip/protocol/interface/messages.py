@@ -22,6 +22,7 @@ MEMBERS_MAX = 224  # in a Members reply: at most 287 bytes each, so 64,294 of th
 SCORES_MAX = 12  # classes of which a status tells: at most 17 bytes each
 MEMBERS_WITH_SCORES_MAX = 130  # in a Members reply, at most 493 bytes each
 COUNT_MAX = 2**62
+COOLDOWN_UNITS = 60_000  # of a run's length: as fine as 3 bytes allow
 CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
@@ -129,6 +130,8 @@ class Status:
     has_last_scores: bool = False  # of the model after the final averaging
     has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
     is_clearly_non_iid: bool = False  # by this member's own updates (non_iid_reports.py)
+    is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
+    cooldown_from: int = 0  # the share of the run's limit at which its cooldown began, in COOLDOWN_UNITS; 0 before
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
@@ -143,6 +146,7 @@ class Status:
         )
         _require(0 <= min(counts) and max(counts) <= COUNT_MAX, "a count of the status is out of range")
         _require(0 <= self.links < 2**16 and 0 <= self.members < 2**32, "links or members is out of range")
+        _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
         _require(0 <= self.speed < 64, "a speed is out of range")
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
         for label, right, samples in self.scores:

@@ -2,6 +2,7 @@
 
 A run is limited by samples, by time, or by both; its progress is the larger of the two shares. So a run of ninety
 seconds, too, has the whole cosine schedule of its learning rate, and forty evaluations if it can afford them.
+Where the run ends early, its progress speeds up during the cooldown (ending/early_stopping.py).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from gossip.protocol.ending.early_stopping import CONVERGED, EarlyStopping, Measured
 from gossip.protocol.ending.stopping import FOLLOWED, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
@@ -29,12 +31,14 @@ class RunProgress:
         time_s: float = math.inf,
         target_accuracy: float = 0.0,
         plateau: int = 0,
+        early_stop_after_s: float = math.inf,
     ) -> None:
         self._membership = membership
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
         self._clock = SwarmClock(membership)
         self._stopping = Stopping(membership, target_accuracy, plateau)
+        self._early = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0
         self._end = ""
         self._has_stopped = False
@@ -62,11 +66,12 @@ class RunProgress:
 
     def while_all_take(self, samples: int) -> float:
         """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
-        return self.training_members * samples / self.samples_total
+        return self._early.speed_up * self.training_members * samples / self.samples_total
 
     def while_s(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, a short time."""
-        return seconds * max(self._clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
+        per_s = max(self._clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
+        return seconds * per_s * self._early.speed_up
 
     @property
     def possible_per_s(self) -> float:
@@ -84,8 +89,12 @@ class RunProgress:
 
     def share(self, reading: tuple[float, float]) -> float:
         """Returns the progress that belongs to a reading of the clock, by the run's present length."""
-        samples, run_s = reading
-        return min(1.0, max(samples / self.samples_total, run_s / self._time_s))
+        return self._early.progress_at(self._share_of_limit(reading))
+
+    @property
+    def is_cooling_down(self) -> bool:
+        """Has the common model stopped improving, so that the run will end early?"""
+        return self._early.is_cooling_down
 
     @property
     def end(self) -> str:
@@ -127,6 +136,10 @@ class RunProgress:
         """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
         self._stopping.on_evaluation(accuracy)
         self._judge(now)
+
+    def on_common_evaluation(self, accuracy: float, loss: float, steps: int) -> None:
+        """Takes an evaluation of the common model after so many steps of our own, in a run that may end early."""
+        self._early.on_evaluation(Measured(accuracy, loss, steps))
 
     def advance(self, now: float, at_once: bool = False) -> None:
         """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
@@ -177,15 +190,21 @@ class RunProgress:
 
     def notes(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
-        return self._clock.notes() | {"stopping": self._stopping.notes(), "looks": self._evaluations}
+        own = {"stopping": self._stopping.notes(), "looks": self._evaluations}
+        return self._clock.notes() | self._early.notes() | own
 
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
         self._clock.restore(notes)
+        self._early.restore(notes)
         self._stopping.restore(notes["stopping"])
         self._evaluations = int(notes["looks"])
 
     # -- Internals --------------------------------------------------------------------------------------
+
+    def _share_of_limit(self, reading: tuple[float, float]) -> float:
+        samples, run_s = reading
+        return max(samples / self.samples_total, run_s / self._time_s)
 
     def _evaluations_due(self) -> int:
         return int(self.fraction * EVALUATIONS)
@@ -197,6 +216,8 @@ class RunProgress:
         return ended > 1 and not any(map(is_stepping, members))
 
     def _judge(self, now: float) -> None:
+        if self._clock.has_begun and not self._has_stopped:
+            self._early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
         if self._follows_others:
             self._end = self._end or FOLLOWED
@@ -207,6 +228,8 @@ class RunProgress:
                 self._end = f"all {self.samples_total:,} samples have been trained on"
             elif self._clock.run_s >= self._time_s:
                 self._end = f"its time limit of {self._time_s:g} s has passed"
+            elif self.is_cooling_down and self.fraction >= 1.0:
+                self._end = CONVERGED
             else:
                 self._end = self._stopping.verdict(votes_itself=self._clock.has_begun, now=now)
         self.tell(now)

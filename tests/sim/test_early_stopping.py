@@ -1,0 +1,101 @@
+"""When a swarm ends a run that has stopped improving. Evaluations are scripted; test_common_model.py really trains."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from gossip.protocol.ending.early_stopping import CONVERGED, Measured, is_plateau
+from gossip.protocol.interface import events as ev
+from gossip.sim.machine import IdleWorkers, Machine, Timing
+from gossip.sim.swarm import SimSwarm, SwarmSettings
+
+Loss = Callable[[float], float]  # of the common model, by virtual time
+TIME_S, JOIN_S = 120.0, 24.0  # a fifth of the defaults
+
+
+class Scripted(IdleWorkers):
+    """A member whose own copy is always right."""
+
+    def __init__(self, swarm: SimSwarm, machine: Machine, loss: Loss) -> None:
+        super().__init__(swarm.world, machine, swarm.settings.every_steps, swarm.settings.batch)
+        self._loss = loss
+
+    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+        if isinstance(effect, ev.Evaluate):
+            return ev.Evaluated(0.99, 0.01, 100, common=(0.8, self._loss(self._world.now())))
+        return super()._answer_to(effect)
+
+
+def flat(now: float) -> float:
+    return 0.5
+
+
+def falling(now: float) -> float:
+    return 2.0 * 0.99**now
+
+
+def add(swarm: SimSwarm, loss: Loss) -> None:
+    name = f"n{len(swarm.nodes)}"
+    swarm.add(name, ("n0",) if swarm.nodes else (), Timing(step_s=0.05), lambda it: Scripted(swarm, it, loss))
+
+
+def swarm_of(*losses: Loss) -> SimSwarm:
+    swarm = SimSwarm(1, SwarmSettings(time_s=TIME_S, early_stop_after_s=JOIN_S, holds_out_own=True))
+    for loss in losses:
+        add(swarm, loss)
+    return swarm
+
+
+def ends_at(swarm: SimSwarm) -> float:
+    """When the members stop training, which they do together, at the end of the schedule."""
+    assert swarm.run(TIME_S + 20, lambda: not swarm.alive())
+    times = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
+    assert len(times) == len(swarm.nodes) and max(times) - min(times) < 1.5
+    assert all(node.node.progress.fraction > 0.97 for node in swarm.nodes.values())
+    return max(times)
+
+
+def test_a_run_without_progress_ends_after_the_time_to_join_and_a_cooldown() -> None:
+    swarm = swarm_of(flat, flat)
+    assert ends_at(swarm) == pytest.approx(JOIN_S * 4 / 3, abs=2)
+    assert swarm.nodes["n1"].said("cooldown") == [{"left_s": pytest.approx(JOIN_S / 3, abs=1.5)}]
+    assert any(CONVERGED in node.said("leaving")[0]["why"] for node in swarm.nodes.values())
+
+
+@pytest.mark.slow
+def test_a_run_goes_on_while_the_common_model_improves_for_one_of_three() -> None:
+    assert ends_at(swarm_of(flat, flat, falling)) >= TIME_S
+
+
+@pytest.mark.slow
+def test_a_latecomer_begins_the_watch_anew_although_it_could_be_outvoted() -> None:
+    """And it ends with the others, although it still improves."""
+    swarm = swarm_of(flat, flat, flat)
+    swarm.run(JOIN_S - 2)
+    add(swarm, falling)
+    assert 50 < ends_at(swarm) < 65
+
+
+def test_a_member_that_restarts_in_the_cooldown_goes_on_with_it() -> None:
+    swarm = swarm_of(flat, flat)
+    swarm.run(JOIN_S + 7)
+    swarm.kill("n0")
+    swarm.kill("n1")
+    assert swarm.restart("n0").node.progress.fraction > 0.4
+
+
+@pytest.mark.parametrize(
+    ("losses", "steps_apart", "expected"),
+    [
+        ([0.3, 0.31, 0.29, 0.3, 0.3, 0.31], 100, True),
+        ([0.006, 0.005, 0.004, 0.003, 0.002, 0.001], 100, True),
+        ([0.48, 0.63, 0.27, 0.34, 0.94, 0.17], 100, False),
+        ([2.3] * 6, 5, False),
+        ([0.3] * 5, 100, False),
+    ],
+    ids=["noise", "separable classes", "a new best beside an outlier", "too few steps", "too few evaluations"],
+)
+def test_what_a_plateau_is(losses: list[float], steps_apart: int, expected: bool) -> None:
+    assert is_plateau([Measured(0.9, loss, number * steps_apart) for number, loss in enumerate(losses)]) == expected
