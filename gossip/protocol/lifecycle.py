@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import random
 
+from gossip.protocol.being_alone import BeingAlone
 from gossip.protocol.connections.links import Links
-from gossip.protocol.ending.being_alone import BeingAlone
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.interface import events as ev

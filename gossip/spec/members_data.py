@@ -117,7 +117,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     table = suggested(prepared, name, nodes=1)
     table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
     table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
-    table["train"].pop("class_weights", None)  # "auto": each member decides by its own data, and 0.3.0 can join
+    table["train"].pop("class_weights", None)  # "auto": each member decides by its own data
     table["node"] = {"data_dir": str(prepared.folder)}
     return from_table(table, changes, name)
 

@@ -10,8 +10,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip.protocol.being_alone import ALONE_S
 from gossip.protocol.connections.links import Links
-from gossip.protocol.ending.being_alone import ALONE_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import (
     Command,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.protocol.ending.being_alone import ALONE_S
+from gossip.protocol.being_alone import ALONE_S
 from gossip.protocol.interface.messages import Phase
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel

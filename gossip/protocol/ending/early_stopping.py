@@ -15,13 +15,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
 from gossip.protocol.interface.messages import COOLDOWN_UNITS
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.run_state.contributions import lower_median
 
 CONVERGED = "the common model has stopped improving"
 COOLDOWN = 1 / 3  # its length, as a share of the run before it
@@ -114,7 +113,7 @@ class EarlyStopping:
         if run_s >= self._after_s and 0 < share < 1:
             if begun and 2 * len(begun) >= len(others):
                 earliest = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
-                self._from = max(earliest, int(lower_median(begun)))
+                self._from = max(earliest, median_low(begun))
             elif 3 * sum(votes) > 2 * len(votes):
                 self._from = math.ceil(COOLDOWN_UNITS * share)
         self._tell()
