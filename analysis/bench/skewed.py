@@ -86,8 +86,10 @@ def in_a_swarm(members: Sequence[Sequence[int]], seed: int, choice: str) -> floa
         by_class = [np.flatnonzero(dataset.train_labels == label) for label in range(3)]
         rows = np.concatenate([each[1_000 * shard :][:n] for each, n in zip(by_class, members[shard], strict=True)])
         own = replace(dataset, train_images=dataset.train_images[rows], train_labels=dataset.train_labels[rows])
-        own = replace(own, is_own=True, is_given=True)  # given: the held-out rows are everybody's
-        return Trainer(experiment.train, seed, workload.model, own, np.arange(len(rows)), order_seed=order_seed)
+        own = replace(own, is_own=True)
+        made = Trainer(experiment.train, seed, workload.model, own, np.arange(len(rows)), order_seed=order_seed)
+        made.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))  # as a live node does
+        return made
 
     with patch.object(Training, "_trainer", trainer), tempfile.TemporaryDirectory() as folder:
         run = gossip.simulate(experiment, nodes=len(members), seed=seed, together=True, step_s=0.002, folder=folder)

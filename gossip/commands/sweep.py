@@ -167,6 +167,8 @@ def _say_what(say: Any, folder: SweepFolder, base: Any, ended: int, trials: int,
         f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.budget_of(experiment):,}"
     )
     say(f"validated on {held_out:,} other training samples, the same for all trials; the test set is not used")
+    if experiment.train.class_weights == "balanced":
+        say("the classes are weighted: where they are skewed, each accuracy is the balanced one, the mean over them")
 
 
 def _say_best(say: Any, folder: SweepFolder, rows: list[Row]) -> None:

@@ -235,6 +235,8 @@ class _TrainingNode:
     def _observe_health(self, name: str, fields: dict[str, Any]) -> None:
         """Log an event of the core, and let the trainer's health checks see it."""
         self.trainer.health.on_event(name, fields)
+        if name == "status" and (counts := self.loop.engine.node.scores.by_class()):
+            self.trainer.batches.on_swarm_classes({label: samples for label, (_, samples) in counts.items()})
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.monotonic())
             fields = fields | _line_bytes(self.ledger) | {"queue_s": round(queue_s, 3)}

@@ -26,6 +26,7 @@ class Evaluation:
     predictions: NDArray[np.uint16]
     scores: tuple[tuple[int, int, int], ...] = ()  # class, right, samples, where only this node has these samples
     common: tuple[float, float] | None = None  # accuracy and loss of the swarm's common model on the same samples
+    balanced: float | None = None  # the balanced accuracy, where it was computed and the classes are skewed
 
     @staticmethod
     def of_all(parts: Sequence[Evaluation]) -> Evaluation:

@@ -27,6 +27,7 @@ from gossip.protocol.exchanging.rate_scale import SUGGESTED_FROM, RateScale
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.chunk_events import ChunkChecked, PieceRead
+from gossip.protocol.interface.class_balance import balanced_if_skewed
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried, LinkDown, LinkRefused, LinkUp, ShutOut
 from gossip.protocol.lifecycle import Lifecycle
@@ -465,7 +466,8 @@ class Node:
         accuracy = self.scores.accuracy()
         if event.common is not None:
             self.progress.on_common_evaluation(*event.common, self.life.done.steps)
-        self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now)
+        balanced = event.balanced if accuracy is None else balanced_if_skewed(self.scores.by_class().values())
+        self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
         if event.scores and (is_first or is_last):
             return effects + self.scores.tell_rest(self.links.up)

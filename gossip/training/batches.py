@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -10,7 +12,7 @@ from gossip.data.augmentation import Augmentation
 from gossip.data.sampler import Sampler, shuffled
 from gossip.data.store import Dataset
 from gossip.kernels.augment import augment
-from gossip.training.class_weights import drawn, weights_for
+from gossip.training.class_weights import drawn, weights_for, within_swarm
 
 
 class Batches:
@@ -35,6 +37,8 @@ class Batches:
         """
         self._dataset = dataset
         self.weights = weights_for(class_weights, dataset)  # float64[classes]; None where classes are not weighted
+        self._own_weights = self.weights if dataset.is_own and not dataset.is_given else None
+        self._largest = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
         if isinstance(samples, ChunkSampler):
             samples.draw_by(self._draw)
         self.sampler = (
@@ -48,9 +52,13 @@ class Batches:
         self._labels = np.empty(batch_max, np.uint16)
 
     def _draw(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
-        if self.weights is None:
-            return shuffled(rows, random)
-        return drawn(rows, self._dataset.train_labels, self.weights, random)
+        weights = self.weights  # another thread may replace them
+        return shuffled(rows, random) if weights is None else drawn(rows, self._dataset.train_labels, weights, random)
+
+    def on_swarm_classes(self, samples: Mapping[int, int]) -> None:
+        """All members together hold out so many samples, by class. Counts from the next epoch on; for any thread."""
+        if self._own_weights is not None:
+            self.weights = within_swarm(self._own_weights, samples, self._largest)
 
     def as_trained_on(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
         """As many of these training samples, int64[m], with each class as frequent as its weight makes it."""

@@ -219,7 +219,14 @@ class EffectStages:
     def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
         def evaluate(_: None) -> ev.Evaluated:
             found = self._trainer.evaluate(full=effect.full)
-            return ev.Evaluated(found.accuracy, found.loss, len(found.predictions), found.scores, common=found.common)
+            return ev.Evaluated(
+                found.accuracy,
+                found.loss,
+                len(found.predictions),
+                found.scores,
+                common=found.common,
+                balanced=found.balanced,
+            )
 
         return [Stage(Where.TRAINER, evaluate)]
 

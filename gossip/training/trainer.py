@@ -42,6 +42,7 @@ from gossip.models.interface import (
 )
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.class_balance import balanced_if_skewed
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
 from gossip.training.class_weights import evened
@@ -51,6 +52,7 @@ from gossip.training.optimizer import Optimizer
 from gossip.training.work_log import WorkLog
 
 PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP
+PROBE_ROWS_WEIGHTED = 10_000  # the same for a table with class weights: a thousand rows may lack the rare class
 # As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
 # may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
 COMPARE_SAMPLES = 250
@@ -132,8 +134,10 @@ class Trainer:
         # Chunks are fair samples of the whole.
         own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
         self._own_labels = own
+        is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
+        self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = PROBE_SAMPLES  # of the probe's samples, in `look`
+        self.evaluated_max = self._probe_size  # of the probe's samples, in `look`
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images, labels = dataset.train_images, dataset.train_labels
@@ -306,9 +310,9 @@ class Trainer:
 
     def _choose_probe(self) -> None:
         images, labels = self._dataset.test_images, self._dataset.test_labels
-        stride = max(1, len(labels) // PROBE_SAMPLES)
-        self._probe_images = np.ascontiguousarray(images[::stride][:PROBE_SAMPLES])
-        self._probe_labels = np.ascontiguousarray(labels[::stride][:PROBE_SAMPLES])
+        stride = max(1, len(labels) // self._probe_size)
+        self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
+        self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
         own = self._probe_labels if self._own_labels is None else self._own_labels
         self.are_data_alike = not self._dataset.is_own and are_labels_alike(
             own, self._probe_labels, self.policy.config.heterogeneity
@@ -319,16 +323,11 @@ class Trainer:
 
     def look(self) -> Evaluation:
         """Loss and accuracy on a small part of the held-out samples, which is fixed once enough of them are here."""
-        if len(self._probe_labels) < min(PROBE_SAMPLES, len(self._dataset.test_labels)):
+        if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
         images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-        found = self.model.evaluate(self.x, images, labels)
-        if not self._dataset.is_own or self._dataset.is_given:
-            return found
-        samples = np.bincount(labels)
-        right = np.bincount(labels[found.predictions == labels], minlength=len(samples))
-        counted = zip(range(len(samples)), right.tolist(), samples.tolist(), strict=True)
-        return replace(found, scores=tuple(row for row in counted if row[2]))
+        found = _by_class(self.model.evaluate(self.x, images, labels), labels)
+        return found if self._dataset.is_own and not self._dataset.is_given else replace(found, scores=())
 
     def evaluate_in_slices(self) -> Iterator[Evaluation]:
         """Evaluate all held-out samples in slices, so that the caller can stop in between."""
@@ -340,14 +339,15 @@ class Trainer:
     def evaluate(self, *, full: bool) -> Evaluation:
         """Loss and accuracy on all held-out samples, or as `look` finds them."""
         if full:
-            return Evaluation.of_all(list(self.evaluate_in_slices()))
+            found = Evaluation.of_all(list(self.evaluate_in_slices()))
+            return replace(_by_class(found, self._dataset.test_labels[: len(found.predictions)]), scores=())
         found = common = self.look()
         if not self._spec.early_stop_after:
             return found
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
             images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-            common = self.model.evaluate(self.replica.mixer.ref, images, labels)
-        return replace(found, common=(common.accuracy, common.loss))
+            common = _by_class(self.model.evaluate(self.replica.mixer.ref, images, labels), labels)
+        return replace(found, common=(common.accuracy if common.balanced is None else common.balanced, common.loss))
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge the donors of the state that is being loaded: `Replica.compare_donors` on some held-out samples."""
@@ -453,6 +453,15 @@ class Trainer:
             "policy": self.policy.state(),
             "updates": self.optimizer.updates,
         }
+
+
+def _by_class(found: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
+    """The evaluation with its scores and its balanced accuracy. labels: uint16[n], of its samples."""
+    samples = np.bincount(labels)
+    right = np.bincount(labels[found.predictions == labels], minlength=len(samples))
+    counts = list(zip(right.tolist(), samples.tolist(), strict=True))
+    scores = tuple((label, right, samples) for label, (right, samples) in enumerate(counts) if samples)
+    return replace(found, scores=scores, balanced=balanced_if_skewed(counts))
 
 
 def scale_of_batch(batch: int, usual: int) -> float:

@@ -122,6 +122,15 @@ def test_an_old_report_counts_no_more(membership: Membership) -> None:
     assert stopping.verdict(votes_itself=True, now=now)
 
 
+def test_giving_up_accuracy_for_a_rare_class_is_progress(membership: Membership) -> None:
+    stopping = Stopping(membership, plateau=2)
+    for accuracy, balanced in ((0.95, 0.5), (0.9, 0.6), (0.8, 0.65), (0.75, 0.7), (0.95, 0.5)):
+        stopping.on_evaluation(accuracy, balanced)
+        assert not stopping.wish
+    stopping.on_evaluation(0.96, 0.55)
+    assert stopping.wish
+
+
 def test_a_plateau_is_so_many_evaluations_without_progress(membership: Membership) -> None:
     """A thousandth is progress, less is noise; a dip that is made good is none; a later life remembers."""
     stopping = Stopping(membership, plateau=3)

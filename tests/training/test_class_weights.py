@@ -11,6 +11,7 @@ import pytest
 from numpy.typing import NDArray
 
 import gossip
+from gossip.apps.sweep.trial import TrialEvaluation, run_trial
 from gossip.codec.work import Work
 from gossip.commands.evaluate import evaluate_run
 from gossip.data.augmentation import Augmentation
@@ -65,7 +66,7 @@ def batches_of(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:
     """But for the two with a mistyped label, and with every sample of the rare class."""
     images, labels = batches_of(with_classes(10, 900, 88, 2), "balanced").next(1_000, 0)
-    assert np.bincount(labels, minlength=4) == pytest.approx([333, 333, 333, 1], abs=12)
+    assert np.bincount(labels, minlength=4) == pytest.approx([333, 333, 333, 1], abs=1)
     assert set(images[labels == 0].ravel().tolist()) == set(range(10))
 
 
@@ -89,6 +90,38 @@ def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tup
 def test_by_default_only_a_members_own_data_are_weighted() -> None:
     shares = [batches_of(with_classes(950, 50, is_own=own), "auto").next(1_000, 0)[1].mean() for own in (True, False)]
     assert shares == pytest.approx([0.5, 0.05], abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("of_swarm", "share"), [({0: 900, 1: 800}, 0.05), ({0: 800, 1: 200}, 0.174), ({0: 999, 1: 9}, 0.5)]
+)
+def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(of_swarm: dict[int, int], share: float) -> None:
+    batches = batches_of(with_classes(950, 50, is_own=True), "auto")
+    batches.on_swarm_classes(of_swarm)
+    batches.next(1_000, 0)  # the epoch that had begun
+    assert batches.next(1_000, 1)[1].mean() == pytest.approx(share, abs=0.002)
+
+
+def test_evaluations_during_a_run_see_a_class_of_one_in_a_thousand() -> None:
+    labels = (np.arange(5_000) % 1_000 == 1).astype(np.uint16)
+    rows = np.zeros((len(labels), 1, 2, 1), np.uint8)
+    experiment = begin_with(Own(data=clinic()))
+    dataset = Dataset(rows, labels, rows, labels, is_own=True)
+    seen = Trainer(experiment.train, 1, model_of(experiment), dataset, np.arange(len(labels)), order_seed=1).evaluate(
+        full=False
+    )
+    assert [samples for _, _, samples in seen.scores] == [4_995, 5] and seen.balanced == 0.5
+    assert seen.common is not None and seen.common[0] == 0.5, "early stopping watches the balanced accuracy"
+
+
+def test_a_sweep_does_not_rank_the_majority_class_first() -> None:
+    def score(choice: str) -> float:
+        found: list[TrialEvaluation] = []
+        trainer = trained(experiment_for(*clinic(), nodes=1, changes={"train.class_weights": choice}), 0)
+        run_trial(trainer, 10_000, found.append, lambda: False, is_balanced=True)
+        return found[-1].accuracy
+
+    assert score("balanced") > score("none") + 0.1
 
 
 def test_only_skewed_data_change_what_is_suggested_and_hashed() -> None:

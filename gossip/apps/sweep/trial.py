@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.data.sample import Sample
 from gossip.data.store import Dataset
-from gossip.models.interface import Evaluation
 from gossip.spec import Experiment
 from gossip.training.building import lone_trainer
 from gossip.training.trainer import Trainer
@@ -109,11 +108,16 @@ def trainer_of(experiment: Experiment, found: Split, seed: int) -> Trainer:
 
 
 def run_trial(
-    trainer: Trainer, samples: int, on_evaluation: Callable[[TrialEvaluation], Any], is_stopped: Callable[[], bool]
+    trainer: Trainer,
+    samples: int,
+    on_evaluation: Callable[[TrialEvaluation], Any],
+    is_stopped: Callable[[], bool],
+    is_balanced: bool = False,
 ) -> Outcome:
     """Train on `samples` samples in all; the learning rate's schedule ends with them.
 
     on_evaluation: called after each evaluation. is_stopped: checked before every step; true stops the trial.
+    is_balanced: whether accuracies are balanced ones, if the validation samples are skewed.
     """
     began = time.monotonic()
     evaluated = 0
@@ -129,14 +133,14 @@ def run_trial(
             return outcome("diverged")
         if trainer.samples * EVALUATIONS >= (evaluated + 1) * samples:
             evaluated = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
-            evaluation = _evaluate(trainer, evaluated == EVALUATIONS)
+            evaluation = _evaluate(trainer, evaluated == EVALUATIONS, is_balanced)
             if not math.isfinite(evaluation.loss):
                 return outcome("diverged")
             on_evaluation(evaluation)
     return outcome("finished")
 
 
-def _evaluate(trainer: Trainer, is_last: bool) -> TrialEvaluation:
-    parts = list(trainer.evaluate_in_slices()) if is_last else [trainer.look()]
-    found = Evaluation.of_all(parts)
-    return TrialEvaluation(found.accuracy, found.loss, trainer.samples, is_last)
+def _evaluate(trainer: Trainer, is_last: bool, is_balanced: bool) -> TrialEvaluation:
+    found = trainer.evaluate(full=is_last)
+    accuracy = found.balanced if is_balanced and found.balanced is not None else found.accuracy
+    return TrialEvaluation(accuracy, found.loss, trainer.samples, is_last)

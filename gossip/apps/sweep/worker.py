@@ -67,7 +67,8 @@ def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
         )
 
     trainer = trainer_of(experiment, found, base.shared().seed)
-    outcome = run_trial(trainer, base.budget_of(experiment), on_evaluation, lambda: trial.key in stopped)
+    is_balanced = base.shared().train.class_weights == "balanced"  # the file's: all trials are ranked by one measure
+    outcome = run_trial(trainer, base.budget_of(experiment), on_evaluation, lambda: trial.key in stopped, is_balanced)
     _say(
         {
             "key": trial.key,

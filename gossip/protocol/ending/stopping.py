@@ -42,9 +42,14 @@ class Stopping:
         """Why this node wants the run to end; "" while it does not."""
         return self._wish
 
-    def on_evaluation(self, accuracy: float) -> None:
-        if accuracy >= self._best + PROGRESS_MIN:
-            self._best, self._evaluations_since = accuracy, 0
+    def on_evaluation(self, accuracy: float, balanced: float | None = None) -> None:
+        """balanced: the balanced accuracy, where classes are skewed. It decides what is progress then.
+
+        By plain accuracy an early model that only knows the largest class would stay the best.
+        """
+        score = accuracy if balanced is None else balanced
+        if score >= self._best + PROGRESS_MIN:
+            self._best, self._evaluations_since = score, 0
         else:
             self._evaluations_since += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:

@@ -172,6 +172,7 @@ class Evaluated:
     scores: tuple[Score, ...] = ()  # the same by class, where these are samples that only this node has
     seconds: float = 0.0  # that it took; 0 in a simulation
     common: tuple[float, float] | None = None  # accuracy and loss of the common model, in a run that may end early
+    balanced: float | None = None  # the balanced accuracy, where the classes of these samples are skewed
 
 
 @dataclass(frozen=True, slots=True)

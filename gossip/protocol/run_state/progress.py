@@ -132,9 +132,9 @@ class RunProgress:
         is_due = int(by_now * EVALUATIONS) > self._evaluations or (by_now >= 1.0 and not self._end)
         self.advance(now, at_once=self._clock.has_long_steps or is_due)
 
-    def on_evaluation(self, accuracy: float, now: float) -> None:
+    def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
         """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
-        self._stopping.on_evaluation(accuracy)
+        self._stopping.on_evaluation(accuracy, balanced)
         self._judge(now)
 
     def on_common_evaluation(self, accuracy: float, loss: float, steps: int) -> None:
