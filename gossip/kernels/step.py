@@ -37,7 +37,7 @@ from gossip.kernels.winograd import transform_weights, winograd_backward, winogr
 class Samples(NamedTuple):
     """The samples of a step or an evaluation."""
 
-    images: np.ndarray  # uint8[n, features], C-contiguous
+    images: np.ndarray  # uint8[n, features], or the bytes of float32[n, features]; C-contiguous
     labels: np.ndarray  # uint16[n]
     picked: np.ndarray  # int64[batch], rows of both; not checked, so they must lie inside
     scale: np.ndarray  # float32[features]: the model sees images * scale + shift
@@ -121,18 +121,23 @@ def evaluate(table, x, samples, work, predictions):
 
 @kernel
 def gather(samples, chunk, work):
-    """The first tensor: [group, feature, lane] = images[sample, feature] * scale[feature] + shift[feature]."""
-    features, values, scratch = samples.images.shape[1], work.values, work.scratch
+    """The first tensor: [group, feature, lane] = images[sample, feature] * scale[feature] + shift[feature].
+
+    Pixels and float32 features come in one type of array, so that a step is compiled once for both.
+    """
+    features, values, scratch = samples.scale.size, work.values, work.scratch
     width = -(-features // LANES) * LANES
     for group in range(-(-chunk.size // LANES)):
         for lane in range(LANES):
             row = scratch[lane * width : lane * width + features]
             sample = group * LANES + lane
             work.live[group, lane] = sample < chunk.size
-            if sample < chunk.size:
+            if sample >= chunk.size:
+                row[:] = 0
+            elif samples.images.shape[1] == features:
                 normalise(samples.images[chunk[sample]], samples.scale, samples.shift, row)
             else:
-                row[:] = 0
+                normalise(samples.images[chunk[sample]].view(np.float32), samples.scale, samples.shift, row)
         for first in range(0, features, LANES):
             transpose(at(scratch, first), width, at(values, group * values.shape[1] + first * LANES), LANES)
 

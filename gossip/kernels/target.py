@@ -36,7 +36,7 @@ def registers(text: str) -> tuple[int, int, bool]:
         return 16, 32, True
     if "ymm" in text:
         return 8, 16, "vfmadd" in text
-    if re.search(r"fmla\s", text):
+    if re.search(r"fmla[\s.]", text):  # "fmla v0.4s, ..." on Linux, "fmla.4s v0, ..." on macOS
         return 4, 32, True
     return 4, 16, "vfmadd" in text
 

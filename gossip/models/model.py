@@ -4,7 +4,8 @@ Initialises, trains and evaluates such a vector. Keeps no parameters, only the l
 groups of samples. Because of the workspace only one thread at a time may call a Model: build one per thread.
 
 The vectors x and gradient are float32[n], n >= dim, C-contiguous. Numbers beyond dim are the caller's padding: they
-stay 0 if they were 0. Images are uint8[n, height, width, channels], labels uint16[n].
+stay 0 if they were 0. Images are [n, height, width, channels]: uint8 pixels, or float32 features, of which 1.0 is
+as much as a pixel of 255. Labels are uint16[n].
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ class Model:
     _indices: np.ndarray  # int64: 0, 1, 2 ...
     start: Mapping[str, np.ndarray] | None  # initial parameters that are not random; None if they are unknown here
     _table: np.ndarray
-    _scale: np.ndarray
+    _scale: np.ndarray  # for pixels
+    _feature_scale: np.ndarray
     _shift: np.ndarray
     _works: tuple[step.Workspace, ...]  # one per thread
     _single_workspace: step.Workspace  # the first one, for a thread that computes alone
@@ -180,7 +182,7 @@ class Model:
         return Evaluation(loss / len(images), float(np.mean(predictions == labels)), predictions)
 
     def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
-        """The outputs for n images, before softmax: float32[n, classes]. images: uint8[n, height, width, channels]."""
+        """The outputs for n images, before softmax: float32[n, classes]."""
         last, values = self._table[-1], self._single_workspace.values
         size, classes = values.shape[0] * LANES, int(last["out_channels"])
         found = np.empty((len(images), classes), np.float32)
@@ -195,10 +197,13 @@ class Model:
         """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
         picked = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
         numbers = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
-        views = images.reshape(len(images), len(self._scale)), numbers, picked
+        rows, scale = images.reshape(len(images), len(self._scale)), self._scale
+        if rows.dtype.kind == "f":
+            rows, scale = np.ascontiguousarray(rows, np.float32).view(np.uint8), self._feature_scale
+        views = rows, numbers, picked
         for view in views:
             view.setflags(write=False)
-        return step.Samples(*views, self._scale, self._shift)
+        return step.Samples(*views, scale, self._shift)
 
 
 def build_model(
@@ -213,8 +218,9 @@ def build_model(
     frozen: Collection[str] = (),
     start: Mapping[str, np.ndarray] | None = MappingProxyType({}),
 ) -> Model:
-    """A model of resolved layers. Its input is (pixel / 255 - mean) / std; mean and std: one number per channel.
+    """A model of resolved layers. Its input is (pixel / 255 - mean) / std, or (feature - mean) / std.
 
+    mean, std: one number per channel.
     batch: samples per step; a limit only for models with batch normalisation, which needs the whole batch at once.
     winograd: largest m of F(m x m, 3 x 3) that may be used if winograd_accuracy.py finds it accurate enough; 0 for
     direct convolution.
@@ -243,6 +249,7 @@ def build_model(
         start=start,
         _table=table,
         _scale=np.tile(1 / (255 * std_by_channel), height * width).astype(np.float32),
+        _feature_scale=np.tile(1 / std_by_channel, height * width).astype(np.float32),
         _shift=np.tile(-mean_by_channel / std_by_channel, height * width).astype(np.float32),
         _works=works,
         _single_workspace=works[0]._replace(size=1),

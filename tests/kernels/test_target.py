@@ -72,6 +72,12 @@ def test_a_tile_fills_the_registers_and_stays_in_them(triple: str, cpu: str, mon
     assert not [line for line in loop if re.search(r"%rsp|\bsp\b|call|\bbl\b", line)], "\n".join(loop)
 
 
+def test_apples_assembly_is_read_too() -> None:
+    """It writes fmla.4s. Taken for a CPU without fused multiply-add, a Mac is slower and rounds unlike its peers."""
+    machine = machine_of("arm64-apple-darwin", "apple-m1")
+    assert target.registers(target.assembly(target._PROBE, machine)) == (4, 32, True)
+
+
 def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     """What other_cpu.py found there; "" for this CPU, whose machine code is on the disk already.
 

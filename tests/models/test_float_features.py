@@ -1,0 +1,28 @@
+"""A model reads float32 features as well as uint8 pixels."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
+
+
+def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
+    rng = np.random.default_rng(1)
+    model = build_model(resolve_layers(("dense classes",), (1, 384, 1), 3), (0.25,), (0.5,))
+    x, features = model.init(1), rng.normal(0, 3, (37, 1, 384, 1)).astype(np.float32)
+    expected = (features.reshape(37, -1) - 0.25) / 0.5 @ x[: 3 * 384].reshape(3, 384).T
+    assert model.logits(x, features) == pytest.approx(expected, abs=1e-3)
+
+
+def test_a_feature_of_one_is_a_white_pixel() -> None:
+    """So a model that was trained on a table's pixels can be trained further on its features."""
+    rng = np.random.default_rng(2)
+    model = build_model(resolve_layers(("dense 8", "relu", "dense classes"), (2, 5, 3), 4), (0.2, 0.4, 0.6), (0.3,) * 3)
+    pixels, labels = rng.integers(0, 256, (21, 2, 5, 3), np.uint8), rng.integers(0, 4, 21, np.uint16)
+    x, (of_pixels, of_features) = model.init(1), np.zeros((2, model.dim), np.float32)
+    loss = model.loss_and_grad(x, pixels, labels, of_pixels)
+    assert model.loss_and_grad(x, pixels / np.float32(255), labels, of_features) == pytest.approx(loss, rel=1e-5)
+    assert of_features == pytest.approx(of_pixels, abs=1e-5)
