@@ -374,7 +374,8 @@ def predict(run: str, image: Path, out: Path | None, invert: bool | None, as_jso
     """Classify pictures, or the rows of a table, with a trained model.
 
     IMAGE is a picture of any size. Prints the most likely classes; for a folder of pictures or a table of new rows, the
-    most likely class of each.
+    most likely class of each. Rows with unknown words, unreadable cells or numbers in another unit are counted and
+    marked.
     """
     from gossip.commands.evaluate import predict_image
     from gossip.commands.predict_many import are_many, predict_many

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 __all__ = [
     "DataError",
+    "DataWarning",
     "GossipError",
     "InvariantError",
     "MissingExtraError",
@@ -47,6 +48,10 @@ class MissingExtraError(GossipError):
 
 class DataError(GossipError):
     """Training data is missing or not what its recipe says: the user can fetch or repair it."""
+
+
+class DataWarning(UserWarning):
+    """Rows are unlike those that a model was trained on, so its answers may be wrong: the user can check them."""
 
 
 class NetworkError(GossipError):

@@ -80,7 +80,7 @@ def test_a_table_finds_the_form_s_columns(tmp_path: Path) -> None:
     names = [name for name, _, _ in swarm.recipe.columns or ()]
     dataset = load_dataset(swarm.recipe, str(in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).folder))
     row = dict(zip(names, dataset.train_images[0].ravel().tolist(), strict=True))
-    assert row["size"] > 127 and row["colour = r"] == 255 and row["colour = g"] == 0
+    assert row["size"] > 0.5 and row["colour = r"] == 1 and row["colour = g"] == 0
     with pytest.raises(DataError, match="pictures, but this swarm trains on tables"):
         in_form(images("a"), swarm.recipe)
 

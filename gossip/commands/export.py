@@ -37,7 +37,7 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     found = replace(trained.found, columns=trained.columns)  # those of an older file are in the prepared data
     result = save_onnx(found, out)
     name, sides = input_of(found)
-    kind = "float32" if found.columns else "uint8"
+    kind = "float32" if found.columns else found.dtype
     click.echo(
         f"wrote    {out}, {result['bytes']:,} bytes: {name} {kind}[n, {', '.join(map(str, sides))}] "
         f"-> logits float32[n, {len(found.classes)}]"

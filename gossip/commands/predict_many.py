@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from gossip.data.sources.numerals import is_number
 from gossip.data.sources.recognising import is_table
 from gossip.data.sources.trees import FolderTree, is_picture
 from gossip.errors import DataError, SpecError, cause
+from gossip.runs.prediction import Prediction
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.ui.console import printable
 from gossip.util.atomic_files import write_atomically
@@ -33,39 +34,47 @@ def predict_many(name: str, path: Path, out: Path | None = None, invert: bool | 
     out: a CSV file for all classes' probabilities. invert: as for `predict_image`.
     """
     trained = open_model(name)
-    names, probabilities = _pictures(trained, path, invert) if not trained.columns else _rows(trained, path)
-    found = [trained.classes[number] for number in probabilities.argmax(axis=1)]
+    names, answer = _pictures(trained, path, invert) if not trained.columns else _rows(trained, path)
+    (found, probabilities), problems = answer, answer.problems
     sure = probabilities.max(axis=1).tolist()
     if out is not None:
-        rows = zip(names, found, probabilities.tolist(), strict=True)
-        write_csv(
-            out,
-            [
-                ("name", "class", *trained.classes),
-                *((one, label, *(f"{share:.4f}" for share in row)) for one, label, row in rows),
-            ],
-        )
-    for one, label, probability in list(zip(names, found, sure, strict=True))[:SHOWN]:
-        print(f"{probability:6.1%}  {printable(label)}  {printable(one)}")
+        _write_answers(out, names, answer, trained.classes)
+    for one, label, probability, wrong in list(zip(names, found, sure, problems, strict=True))[:SHOWN]:
+        mark = f"  ! {printable('; '.join(wrong))}" if wrong else ""
+        print(f"{probability:6.1%}  {printable(label)}  {printable(one)}{mark}")
     if len(names) > SHOWN:
         print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
+    for line in answer.report():
+        print(printable(line))
     if out is not None:
         print(f"wrote    {out}")
     answers = [
-        {"name": one, "class": label, "probability": probability}
-        for one, label, probability in zip(names, found, sure, strict=True)
+        {"name": one, "class": label, "probability": probability, "problems": wrong}
+        for one, label, probability, wrong in zip(names, found, sure, problems, strict=True)
     ]
-    return {"run": str(trained.path), "out": str(out) if out else None, "answers": answers}
+    return {"run": str(trained.path), "out": str(out) if out else None, "answers": answers, "problems": answer.counts()}
 
 
-def _rows(trained: TrainedModel, path: Path) -> tuple[list[str], np.ndarray]:
+def _write_answers(out: Path, names: Sequence[str], answer: Prediction, classes: Sequence[str]) -> None:
+    """With a last column for the rows' problems, if there are any. Raises SpecError."""
+    rows = [["name", "class", *classes]]
+    for one, label, shares in zip(names, answer[0], answer[1].tolist(), strict=True):
+        rows.append([one, label, *(f"{share:.4f}" for share in shares)])
+    if answer.differences:
+        head = "problems" if "problems" not in classes else "problems of the row"
+        for row, wrong in zip(rows, [[head], *answer.problems], strict=True):
+            row.append("; ".join(wrong))
+    write_csv(out, rows)
+
+
+def _rows(trained: TrainedModel, path: Path) -> tuple[list[str], Prediction]:
     if path.exists() and not are_many(path):
         raise DataError(f"{path}: the model of {trained.path} was trained on a table; expected one, such as new.csv")
-    _, probabilities = trained.predict(path)
-    return [f"row {number + 1}" for number in range(len(probabilities))], probabilities
+    answer = trained.predict(path, warn=False)
+    return [f"row {number + 1}" for number in range(len(answer[0]))], answer
 
 
-def _pictures(trained: TrainedModel, path: Path, invert: bool | None) -> tuple[list[str], np.ndarray]:
+def _pictures(trained: TrainedModel, path: Path, invert: bool | None) -> tuple[list[str], Prediction]:
     if trained.is_of_table:
         raise DataError(
             f"{trained.path}: this model was trained on a table, and the names of its columns are not on this machine; "
@@ -81,8 +90,10 @@ def _pictures(trained: TrainedModel, path: Path, invert: bool | None) -> tuple[l
         for image in images:
             if trained.sees_inverted(image) if invert is None else invert:
                 image[:] = 255 - image
-        parts.append(trained.predict(images)[1])
-    return names, np.concatenate(parts)
+        parts.append(trained.predict(images))
+    return names, Prediction(
+        ([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts]))
+    )
 
 
 def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:

@@ -10,13 +10,12 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from math import prod
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.chunks import LABEL_BYTES, Manifest, checked_samples
+from gossip.data.chunks import Inputs, Manifest, checked_samples, sample_bytes
 from gossip.data.sampler import Draw, shuffled
 from gossip.errors import DataError
 
@@ -40,17 +39,17 @@ class ArrivingData:
         self.manifest, self.mean = manifest, mean
         self.rows = max(chunks)  # of each chunk's place
         self.round = max(ROUND, -(-ROUND_SAMPLES // self.rows))
-        size = self.rows * (prod(manifest.shape) + LABEL_BYTES)
+        size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
         self.places = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
         # Memory counts as taken once it is written to, so what never arrives costs nothing.
-        self.train_images = np.empty((self.places * self.rows, *manifest.shape), np.uint8)
+        self.train_images = np.empty((self.places * self.rows, *manifest.shape), manifest.dtype)
         self.train_labels = np.zeros(self.places * self.rows, np.uint16)
-        self._test_images = np.empty((manifest.samples("test"), *manifest.shape), np.uint8)
+        self._test_images = np.empty((manifest.samples("test"), *manifest.shape), manifest.dtype)
         self._test_labels = np.empty(manifest.samples("test"), np.uint16)
         self._tests = 0
 
     @property
-    def test_images(self) -> NDArray[np.uint8]:
+    def test_images(self) -> Inputs:
         return self._test_images[: self._tests]
 
     @property

@@ -1,7 +1,8 @@
 """Reads prepared data sets: a manifest, and chunks of samples that each are a fair sample of the whole.
 
     manifest.json       shape, classes, mean, and for each chunk its size and SHA-256
-    chunks/00000.bin    uint8[n, height, width, channels], then n labels as little-endian uint16
+    chunks/00000.bin    uint8[n, height, width, channels], then n labels as little-endian uint16;
+                        in format 2 little-endian float32 features take the place of the pixels
     held-out.json       the names of the held-out samples; only where the data were prepared, and sent to nobody
 
 The recipe has the manifest's SHA-256, so whoever has the recipe can check every byte, wherever it comes from.
@@ -14,7 +15,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from math import prod
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
@@ -22,13 +23,15 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from gossip.data.images import Shape
-from gossip.data.recipes import Channels, ClassName, Recipe, RecipeFile, Sha256, Side
+from gossip.data.recipes import VALUE_BYTES, Channels, ClassName, Dtype, Recipe, RecipeFile, Sha256, Side
 from gossip.errors import DataError, cause
 from gossip.util.text import parse_json
 
 MANIFEST, RECIPE, NAMES = "manifest.json", "recipe.toml", "held-out.json"
 CHUNKS_MAX = 100_000
 LABEL_BYTES = 2
+FEATURE_MAX = 64.0  # no feature is further from 0: a sample from another machine must not make a run diverge
+Inputs = NDArray[Any]  # [n, height, width, channels]: uint8 pixels, or float32 features
 Part = Literal["train", "test"]
 PARTS: tuple[Part, ...] = ("train", "test")
 
@@ -43,9 +46,9 @@ class Chunk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a prepared data set holds. columns: of a table, each number's name and what became 0 and 255."""
+    """What a prepared data set holds. columns: of a table, each number's name and its usual range."""
 
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 1  # 1: pixels; 2: float32 features
     shape: tuple[Side, Side, Channels]
     classes: tuple[ClassName, ...]
     counts: dict[Part, tuple[int, ...]]  # samples of each class
@@ -54,8 +57,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     columns: tuple[tuple[str, float, float], ...] = ()
     chunks: Annotated[tuple[Chunk, ...], Meta(min_length=1, max_length=CHUNKS_MAX)]
 
+    @property
+    def dtype(self) -> Dtype:
+        return "float32" if self.format == 2 else "uint8"
+
     def samples(self, part: Part) -> int:
         return sum(chunk.samples for chunk in self.chunks if chunk.part == part)
+
+
+def sample_bytes(shape: Shape, dtype: Dtype) -> int:
+    """What a sample and its label take in a chunk."""
+    return prod(shape) * VALUE_BYTES[dtype] + LABEL_BYTES
 
 
 def chunk_name(number: int) -> str:
@@ -69,7 +81,7 @@ def parse_manifest(content: bytes, where: object) -> Manifest:
         manifest = msgspec.json.decode(content, type=Manifest)
     except (msgspec.DecodeError, RecursionError) as error:
         raise DataError(f"{where}: not a manifest of prepared data ({error})") from error
-    size = prod(manifest.shape) + LABEL_BYTES
+    size = sample_bytes(manifest.shape, manifest.dtype)
     if any(chunk.bytes != chunk.samples * size for chunk in manifest.chunks):
         raise DataError(f"{where}: a chunk's size does not match its number of samples")
     if [chunk.part for chunk in manifest.chunks] != [
@@ -110,22 +122,31 @@ def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
     ]
 
 
-def samples_in(content: bytes, shape: Shape) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """Views of a chunk's images, uint8[n, *shape], and labels, uint16[n]."""
-    count = len(content) // (prod(shape) + LABEL_BYTES)
-    images = np.frombuffer(content, np.uint8, count * prod(shape)).reshape(count, *shape)
+def samples_in(content: bytes, shape: Shape, dtype: Dtype = "uint8") -> tuple[Inputs, NDArray[np.uint16]]:
+    """Views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
+    count = len(content) // sample_bytes(shape, dtype)
+    images = np.frombuffer(content, np.dtype(dtype).newbyteorder("<"), count * prod(shape)).reshape(count, *shape)
     return images, np.frombuffer(content, "<u2", count, images.nbytes)
+
+
+def dtype_of(images: Inputs) -> Dtype:
+    return "uint8" if images.dtype == np.uint8 else "float32"
+
+
+def are_bounded(images: Inputs) -> bool:
+    """Whether they are pixels, or features within FEATURE_MAX of 0."""
+    return images.dtype == np.uint8 or bool((np.abs(images) <= FEATURE_MAX).all())
 
 
 def joined(
     manifest: Manifest, part: Part, read: Callable[[int], bytes | None] | None
-) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+) -> tuple[Inputs, NDArray[np.uint16]]:
     """Images and labels of a part, in memory. read: the content of a chunk, None to leave it out; or None for nothing.
 
     Raises DataError for labels that are no classes.
     """
     most = manifest.samples(part) if read is not None else 0
-    images, labels = np.empty((most, *manifest.shape), np.uint8), np.empty(most, np.uint16)
+    images, labels = np.empty((most, *manifest.shape), manifest.dtype), np.empty(most, np.uint16)
     filled = 0
     for number, chunk in enumerate(manifest.chunks):
         content = read(number) if read is not None and chunk.part == part else None
@@ -136,9 +157,11 @@ def joined(
     return images[:filled], labels[:filled]
 
 
-def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """`samples_in` a chunk. Raises DataError for labels that are no classes."""
-    images, labels = samples_in(content, manifest.shape)
+def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[Inputs, NDArray[np.uint16]]:
+    """`samples_in` a chunk. Raises DataError for labels that are no classes, and features beyond FEATURE_MAX."""
+    images, labels = samples_in(content, manifest.shape, manifest.dtype)
+    if not are_bounded(images):
+        raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
     if labels.max() >= len(manifest.classes):
         most = len(manifest.classes) - 1
         raise DataError(f"{chunk_name(number)} holds the label {labels.max()}, expected 0 to {most}")

@@ -50,7 +50,10 @@ Role = Literal["train_images", "train_labels", "test_images", "test_labels", "ma
 # Both kinds of chunks are read in one way; they say how pictures of other shapes became images. That is no key of its
 # own, because nodes compare their recipes, and version 0.1.0 refuses one with an additional key.
 # "own" has no files: each member trains on data of its own, in this form.
-Format = Literal["glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "cropped-own"]
+# "float-" holds float32 features in place of pixels. Versions before 0.4.0 refuse a format that they do not know.
+Format = Literal["glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "cropped-own", "float-chunks", "float-own"]
+Dtype = Literal["uint8", "float32"]  # of a sample's values: pixels, or features
+VALUE_BYTES: dict[Dtype, int] = {"uint8": 1, "float32": 4}
 
 ROLES: tuple[Role, ...] = get_args(Role)[:4]  # of idx files
 FORMATS: tuple[Format, ...] = get_args(Format)
@@ -110,7 +113,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     test_samples: Samples
     seed: Annotated[int, Meta(ge=0, lt=2**32)] = 0  # for drawing images, or for shuffling
     files: Annotated[tuple[RecipeFile, ...], Meta(max_length=FILES_MAX)] = ()
-    # Of members' own tables: each number's name with what becomes 0 and 255, and the column of the classes. Left out
+    # Of members' own tables: each number's name with its usual range, and the column of the classes. Left out
     # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
@@ -121,9 +124,19 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.format.endswith("own")
 
     @property
+    def dtype(self) -> Dtype:
+        """Of its samples' values."""
+        return "float32" if self.format.startswith("float") else "uint8"
+
+    @property
+    def image_bytes(self) -> int:
+        """Size of one image, or of one sample's features."""
+        return prod(self.shape) * VALUE_BYTES[self.dtype]
+
+    @property
     def pixel_bytes(self) -> int:
         """Size of all images."""
-        return (self.train_samples + self.test_samples) * prod(self.shape)
+        return (self.train_samples + self.test_samples) * self.image_bytes
 
     @property
     def is_chunked(self) -> bool:
@@ -143,7 +156,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if len(set(self.classes)) != len(self.classes):
             raise ValueError("expected every class once in classes")
         # Of chunks only what is held out is in memory as a whole.
-        in_memory = self.test_samples * prod(self.shape) if self.is_chunked else self.pixel_bytes
+        in_memory = self.test_samples * self.image_bytes if self.is_chunked else self.pixel_bytes
         if in_memory > PIXEL_BYTES_MAX:
             raise ValueError(f"expected at most {PIXEL_BYTES_MAX} bytes of pixels in memory")
         if not (self.is_chunked or self.is_own) and len(self.classes) > 256:

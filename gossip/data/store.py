@@ -28,7 +28,7 @@ import PIL
 from numpy.typing import NDArray
 
 from gossip.data.chunk_files import ChunkFiles
-from gossip.data.chunks import PARTS, RECIPE, Manifest, chunk_files, joined, names_beside, parse_manifest
+from gossip.data.chunks import PARTS, RECIPE, Inputs, Manifest, chunk_files, joined, names_beside, parse_manifest
 from gossip.data.download import Progress, download
 from gossip.data.finding import recognise, search
 from gossip.data.glyphs import GENERATOR, draw_glyphs
@@ -44,7 +44,7 @@ DECODER = 2  # version of the code that reads zipped pictures; increase it when 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Dataset:
-    """Read-only, C-contiguous arrays: images uint8[n, height, width, channels], labels uint16[n].
+    """Read-only, C-contiguous arrays: images [n, height, width, channels] of uint8 or float32, labels uint16[n].
 
     mean: the recipe's mean colour, 0 to 1 by channel, which fills the free area of shifted images; () for black.
     test_names: what each held-out sample was called where it came from; () where this machine does not know.
@@ -52,9 +52,9 @@ class Dataset:
     members share them, who test the model with samples of their own.
     """
 
-    train_images: NDArray[np.uint8]
+    train_images: Inputs
     train_labels: NDArray[np.uint16]
-    test_images: NDArray[np.uint8]
+    test_images: Inputs
     test_labels: NDArray[np.uint16]
     mean: tuple[float, ...] = ()
     test_names: tuple[str, ...] = ()
@@ -66,7 +66,7 @@ class Dataset:
         for name in ("train_labels", "test_labels"):
             object.__setattr__(self, name, getattr(self, name).astype(np.uint16, copy=False))
 
-    def with_more(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> Dataset:
+    def with_more(self, images: Inputs, labels: NDArray[np.uint16]) -> Dataset:
         """The same with more samples to train on, at the end."""
         joined = np.concatenate([self.train_images, images]), np.concatenate([self.train_labels, labels])
         return replace(self, train_images=joined[0], train_labels=joined[1])
@@ -123,7 +123,7 @@ def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
             + (f"{data_dir} holds none that are prepared for it" if data_dir else "none are on this machine")
         )
     local = read_recipe(folder / RECIPE)
-    if (local.shape, local.classes) != (recipe.shape, recipe.classes):
+    if (local.shape, local.classes, local.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{folder}: its images are not those of the recipe {recipe.name}")
     return replace(_load_chunks(local, str(folder), None, parts, only_here=True), is_own=True)
 
@@ -134,7 +134,7 @@ def _load_chunks(
     """A prepared data set, whose chunks are beside its manifest, elsewhere on this machine, or where that came from."""
     content, path = obtain(recipe, recipe.files[0], data_dir, progress)
     manifest = parse_manifest(content, path)
-    if (manifest.shape, manifest.classes) != (recipe.shape, recipe.classes):
+    if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{path}: its images are not those of the recipe {recipe.name}")
     files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), path.parent])
     here, listed = set(files.here()), chunk_files(recipe, manifest)

@@ -112,8 +112,7 @@ def memory_needed(experiment: Experiment | None) -> float:
     from gossip.training.building import model_of
 
     recipe = experiment.recipe
-    height, width, channels = recipe.shape
-    data = (recipe.train_samples + recipe.test_samples) * (height * width * channels + 1)
+    data = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)
     each = 36.2 if experiment.train.optimizer == "adamw" else 28.2  # AdamW: one more vector, and its checkpoint copy
     return BARE_BYTES + data + each * model_of(experiment).dim
 

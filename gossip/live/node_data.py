@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
-from gossip.data.chunks import MANIFEST, PARTS, Manifest, chunk_files, parse_manifest, samples_in
+from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, parse_manifest, samples_in
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.features import is_word, source_of
 from gossip.data.sources.trees import is_picture
@@ -127,10 +127,10 @@ class GivenData(WholeData):
 
     def __init__(self, experiment: Experiment, parcels: tuple[bytes, ...]) -> None:
         recipe = experiment.recipe
-        parts = [samples_in(each, recipe.shape) for each in parcels]
+        parts = [samples_in(each, recipe.shape, recipe.dtype) for each in parcels]
         images, labels = (np.concatenate(each) for each in zip(*parts, strict=True))
         is_test = np.arange(len(labels)) % 5 == 1
-        if len(labels) < 2 or labels.max() >= len(recipe.classes):
+        if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_bounded(images):
             raise DataError(f"{recipe.name}: what the members share is too little to train on; bring data of your own")
         parts_of = images[~is_test], labels[~is_test], images[is_test], labels[is_test]
         super().__init__(experiment, Dataset(*parts_of, recipe.mean, is_own=True, is_given=True))

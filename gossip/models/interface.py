@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,7 +42,7 @@ class FlatModel(Protocol):
 
     x and gradient belong to the caller: float32[>= dim]. Numbers beyond dim are padding, which has to stay 0.
 
-    Images are uint8[n, height, width, channels], labels uint16[n].
+    Images are [n, height, width, channels] of uint8 pixels or float32 features, labels uint16[n].
     """
 
     @property
@@ -54,13 +54,13 @@ class FlatModel(Protocol):
     def loss_and_grad(
         self,
         x: NDArray[np.float32],
-        images: NDArray[np.uint8],
+        images: NDArray[Any],
         labels: NDArray[np.uint16],
         gradient: NDArray[np.float32],
     ) -> float:
         """The mean loss of these samples, finite or not. Overwrites `gradient` with d loss / dx."""
 
-    def evaluate(self, x: NDArray[np.float32], images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> Evaluation: ...
+    def evaluate(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> Evaluation: ...
 
 
 @runtime_checkable
@@ -88,7 +88,7 @@ class Renormalising(Protocol):
     def loss_and_grad_renormalised(
         self,
         x: NDArray[np.float32],
-        images: NDArray[np.uint8],
+        images: NDArray[Any],
         labels: NDArray[np.uint16],
         gradient: NDArray[np.float32],
     ) -> float:
@@ -108,7 +108,7 @@ class Deep(Protocol):
 class Diagnosing(Protocol):
     """A model that can tell why its loss is not finite."""
 
-    def where_it_broke(self, x: NDArray[np.float32], images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> str:
+    def where_it_broke(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> str:
         """The first layer whose output is not finite on these samples, and why; part of a sentence."""
 
 

@@ -4,7 +4,8 @@ Input "images": uint8[n, height, width, channels], pixels as in an image file; t
 Output "logits": float32[n, classes]; their softmax gives the probabilities. The names of the classes are metadata.
 
 The input of a table's model is "rows": float32[n, columns], the numbers as they are in the table, NaN where one is
-missing; the graph scales them. Metadata: "columns", a list of (name, what becomes 0, what becomes 255), and "label".
+missing; the graph scales them. Metadata: "columns", a list of (name, low, high) for the usual ranges, and "label".
+A model of other features takes "features": float32[n, height, width, channels].
 
 Tensors in between are float32[n, channels, height, width], as ONNX requires; a vector has a height and width of 1. A
 dense layer counts the values of an image row by row, column by column, channel by channel, so the graph transposes an
@@ -24,6 +25,7 @@ from gossip.errors import MissingExtraError, SpecError
 from gossip.models.layers import Layer, Shape
 from gossip.models.portable import PortableModel
 from gossip.util.atomic_files import write_atomically
+from gossip.util.table_scale import REACH, SHARE_MAX
 
 if TYPE_CHECKING:
     from onnx import ModelProto, NodeProto, TensorProto
@@ -45,7 +47,7 @@ def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
 
     graph = _Graph(found)
     name_of_input, sides = input_of(found)
-    kind = TensorProto.FLOAT if found.columns else TensorProto.UINT8
+    kind = TensorProto.FLOAT if found.columns or found.dtype == "float32" else TensorProto.UINT8
     given = helper.make_tensor_value_info(name_of_input, kind, ["n", *sides])
     logits = helper.make_tensor_value_info("logits", TensorProto.FLOAT, ["n", len(found.classes)])
     model = helper.make_model(
@@ -66,7 +68,9 @@ def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
 
 def input_of(found: PortableModel) -> tuple[str, tuple[int, ...]]:
     """(name, shape without n) of what the graph reads."""
-    return ("rows", (len(found.columns),)) if found.columns else ("images", found.shape)
+    if found.columns:
+        return "rows", (len(found.columns),)
+    return "features" if found.dtype == "float32" else "images", found.shape
 
 
 def save_onnx(found: PortableModel, out: Path) -> dict[str, Any]:
@@ -142,21 +146,30 @@ class _Graph:
         is_missing = self._add("IsNaN")
         self._add("Sub", self._constant(lows.astype(np.float32)), read=rows)
         shares = self._add("Div", self._constant((highs - lows).astype(np.float32)))
-        self._add("Where", self._constant(np.array(0.5, np.float32)), shares, read=is_missing)
-        self._add("Clip", self._constant(np.array(0, np.float32)), self._constant(np.array(1, np.float32)))
-        self._add("Mul", self._constant(np.array(255, np.float32)))
-        self._add("Round")
+        self._add("Where", self._scalar(0.5), shares, read=is_missing)
+        shares = self._add("Clip", self._scalar(-SHARE_MAX), self._scalar(SHARE_MAX))
+        inside = self._add("Clip", self._scalar(0), self._scalar(1))
+        if found.dtype == "uint8":
+            self._add("Mul", self._scalar(255))
+            self._add("Round")
+        else:
+            beyond = self._add("Sub", inside, read=shares)
+            self._add("Abs")
+            self._add("Div", self._scalar(REACH))
+            self._add("Div", self._add("Add", self._scalar(1)), read=beyond)
+            self._add("Add", inside)
         if lacking := height * width - len(found.columns):
             self._add("Pad", self._constant(np.array([0, 0, 0, lacking], np.int64)))
         self._add("Reshape", self._constant(np.array([0, height, width, 1], np.int64)))
 
     def _normalise(self, found: PortableModel) -> None:
-        """(pixel / 255 - mean) / std, as one product and one sum, as in the kernels."""
+        """(pixel / 255 - mean) / std or (feature - mean) / std, as one product and one sum, as in the kernels."""
         from onnx import TensorProto
 
         mean, std = np.array(found.mean), np.array(found.std)
+        white = 255 if found.dtype == "uint8" else 1
         self._add("Cast", to=TensorProto.FLOAT)
-        self._add("Mul", self._constant((1 / (255 * std)).astype(np.float32)))
+        self._add("Mul", self._constant((1 / (white * std)).astype(np.float32)))
         self._add("Add", self._constant((-mean / std).astype(np.float32)))
         self._add("Transpose", perm=[0, 3, 1, 2])
 
@@ -216,8 +229,12 @@ class _Graph:
         from onnx import numpy_helper
 
         name = f"constant_{len(self.constants)}"
-        self.constants.append(numpy_helper.from_array(np.ascontiguousarray(value), name))
+        self.constants.append(numpy_helper.from_array(np.asarray(value, order="C"), name))
         return name
+
+    def _scalar(self, number: float) -> str:
+        """A float32 without dimensions, as the bounds of Clip must be."""
+        return self._constant(np.array(number, np.float32))
 
 
 def _is_vector(shape: Shape) -> bool:

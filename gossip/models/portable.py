@@ -2,9 +2,9 @@
 
 The tensors have their names in the layout. The file's metadata holds, as JSON, all else that is needed to use them: the
 layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
-pixels. It also holds the experiment, for information, and a digest over all of it. So a file can be loaded without its
-run folder, on another machine, or by a later version; if not, one sentence says why. An earlier version ignores what it
-does not know of in the description. Knows bytes and layers; does not know run folders or data sets.
+features. It also holds the experiment, for information, and a digest over all of it. So a file can be loaded without
+its run folder, on another machine, or by a later version; if not, one sentence says why. An earlier version ignores
+what it does not know of in the description. Knows bytes and layers; does not know run folders or data sets.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, Literal
 
 import msgspec
 import numpy as np
@@ -30,19 +30,22 @@ from gossip.models.layout import Slot, layout_of, named_parameters
 if TYPE_CHECKING:
     from gossip.models.model import Model
 
-FORMAT, FORMAT_NUMBER = "gossip-", 2
+FORMAT, FORMAT_NUMBER = "gossip-", 3
+FORMAT_OF_PIXELS = 2  # earlier versions read it. They must refuse a model of features, whose rows they would clip
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
 _LENGTH = struct.Struct("<Q")
 
 Side = Annotated[int, Meta(ge=1, le=1024)]
 Numbers = Annotated[tuple[float, ...], Meta(min_length=1, max_length=4)]
-Column = tuple[str, float, float]  # of a table: a number's name, and what becomes 0 and 255
+Column = tuple[str, float, float]  # of a table: a number's name, and its usual range
+Dtype = Literal["uint8", "float32"]
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a file says of its model. mean, std: of pixels between 0 and 1, one number per channel.
 
-    columns: of the table that it was trained on, a pixel each; () for pictures. label: the column with the classes.
+    columns: of the table that it was trained on, a value each; () for pictures. label: the column with the classes.
+    dtype: of the samples that it was trained on, pixels or features.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]
@@ -52,6 +55,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     std: Numbers
     columns: tuple[Column, ...] = ()
     label: str = ""
+    dtype: Dtype = "uint8"
 
     def __post_init__(self) -> None:
         """Check what the types cannot express. msgspec turns the ValueError into its ValidationError."""
@@ -77,6 +81,7 @@ class PortableModel:
     spec: bytes  # the experiment's canonical form; b"" if the file does not contain it
     columns: tuple[Column, ...] = ()  # as in Description
     label: str = ""
+    dtype: Dtype = "uint8"
 
     @property
     def shape(self) -> Shape:
@@ -104,8 +109,9 @@ def pack(
     spec: bytes = b"",
     columns: Sequence[Column] = (),
     label: str = "",
+    dtype: Dtype = "uint8",
 ) -> bytes:
-    """The file's bytes. x: float32, at least as long as the layers need. columns, label: as in Description.
+    """The file's bytes. x: float32, at least as long as the layers need. columns, label, dtype: as in Description.
 
     Columns that the header has no room for, some 20,000, are left out: then their scales are only in the prepared data.
     """
@@ -117,19 +123,21 @@ def pack(
         std=tuple(std),
         columns=tuple(columns),
         label=label,
+        dtype=dtype,
     )
     layout = layout_of(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
     texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
-    metadata = {"format": f"{FORMAT}{FORMAT_NUMBER}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
+    number = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_NUMBER
+    metadata = {"format": f"{FORMAT}{number}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
         table[name] = {"dtype": "F32", "shape": list(slot.shape), "data_offsets": [4 * slot.start, 4 * slot.end]}
     header = json.dumps(table, separators=(",", ":"), ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
     if len(header) > HEADER_BYTES_MAX and columns:
-        return pack(layers, classes, mean, std, x, spec, label=label)
+        return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype)
     return _LENGTH.pack(len(header)) + header + content
 
 
@@ -201,7 +209,15 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         raise SpecError(f"{path}: damaged, its contents do not match its digest; take another copy")
     spec = texts["spec"].encode()
     return PortableModel(
-        layers, described.classes, described.mean, described.std, x, spec, described.columns, described.label
+        layers,
+        described.classes,
+        described.mean,
+        described.std,
+        x,
+        spec,
+        described.columns,
+        described.label,
+        described.dtype,
     )
 
 
@@ -211,7 +227,7 @@ def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
     if not text.startswith(FORMAT) or not (digits.isascii() and digits.isdecimal()) or not 0 < len(digits) < 9:
         raise SpecError(
             f"{path}: a safetensors file, but not a model of gossip: its metadata does not say format = "
-            f'"{FORMAT}{FORMAT_NUMBER}"'
+            f'"{FORMAT}{FORMAT_OF_PIXELS}"'
         )
     if (number := int(digits)) > FORMAT_NUMBER:
         raise SpecError(

@@ -178,7 +178,7 @@ class RunFolder:
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
-        texts = experiment.canonical(), columns, label
+        texts = experiment.canonical(), columns, label, recipe.dtype
         data = portable.pack(model.layers, recipe.classes, recipe.mean, recipe.std, x, *texts)
         self._write(self.model.name, data)
 

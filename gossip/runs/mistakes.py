@@ -13,14 +13,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.chunks import Inputs
 from gossip.data.sources.features import source_of
-from gossip.data.sources.scaling import Column
+from gossip.data.sources.scaling import Column, share_of
 from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 
 MISTAKES_MAX = 100  # described with all that is known of them
 VALUES_TOLD = 3  # of a table's row
 LEAST_SHARE = 5  # a value is told if it misleads the model at least a fifth as much as the worst
+FAR = 100  # widths of a column's range; a feature tells numbers beyond that only roughly
 OTHERS, TRIED_MAX = 16, 2_000  # rows to compare a column with; and fewer in a wide table, which would take seconds
 
 
@@ -98,7 +100,7 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
 
 def misleading_values(
     trained: TrainedModel,
-    images: NDArray[np.uint8],
+    images: Inputs,
     chosen: NDArray[np.integer],
     labels: NDArray[np.uint16],
     answers: NDArray[np.uint16],
@@ -127,10 +129,10 @@ def misleading_values(
         lead = logits[:, answer] - logits[:, label]
         misled = lead[0] - lead[1:].reshape(len(titles), count).mean(axis=1)
         ranked = np.argsort(-misled, kind="stable")[:VALUES_TOLD].tolist()
-        pixels = flat[number].tolist()
+        row = flat[number]
         found.append(
             {
-                titles[place]: _value(titles[place], columns, pixels, np.flatnonzero(sources == titles[place]).tolist())
+                titles[place]: _value(titles[place], columns, row, np.flatnonzero(sources == titles[place]).tolist())
                 for place in ranked
                 if misled[place] > max(0.0, misled.max() / LEAST_SHARE)
             }
@@ -138,15 +140,17 @@ def misleading_values(
     return found
 
 
-def _value(title: str, columns: Sequence[Column], pixels: Sequence[int], places: Sequence[int]) -> str:
-    """A cell as far as the row's pixels tell it. places: of those that the column became."""
-    if any(columns[place][0] == f"{title} is missing" and pixels[place] for place in places):
+def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[int]) -> str:
+    """A cell as far as the row's features or pixels tell it. places: of those that the column became."""
+    white = 255 if row.dtype == np.uint8 else 1
+    if any(columns[place][0] == f"{title} is missing" and row[place] for place in places):
         return "missing"
     name, low, high = columns[places[0]]
     if name != title:  # a column of words has a number for each of them
-        words = [columns[place][0].removeprefix(f"{title} = ") for place in places if pixels[place] > 127]
+        words = [columns[place][0].removeprefix(f"{title} = ") for place in places if row[place] > white / 2]
         return "another word" if not words else "missing" if words[0] == "nothing" else words[0]
-    pixel = pixels[places[0]]
-    digits = -ceil(log10((high - low) / 255 / 2))  # no more than a pixel can tell
-    text = f"{round(low + pixel * (high - low) / 255, digits):.15g}"
-    return f"{text} or less" if pixel == 0 else f"{text} or more" if pixel == 255 else text
+    least, most = (0, 1) if white == 255 else (-FAR, FAR)
+    share = min(max(share_of(float(row[places[0]]) / white), least), most)
+    step = 1 / 255 / 2 if white == 255 else 1e-5 * max(1, abs(share)) ** 2  # no more digits than the row can tell
+    text = f"{round(low + share * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
+    return f"{text} or less" if share == least else f"{text} or more" if share == most else text

@@ -1,4 +1,4 @@
-"""How a table's columns became the pixels that a model was trained on, from the prepared data on this machine."""
+"""How a table's columns became the features that a model was trained on, from the prepared data on this machine."""
 
 from __future__ import annotations
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -11,26 +12,29 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, ground_of, read_image
 from gossip.data.recipes import Recipe, find_recipe
+from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_of
 from gossip.data.sources.from_frame import is_frame, rows_of
 from gossip.data.sources.numbers import new_rows
-from gossip.data.sources.scaling import Column
+from gossip.data.sources.scaling import Column, as_levels
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.table_files import rows_in
 from gossip.data.sources.trees import is_picture
-from gossip.errors import DataError, SpecError
+from gossip.errors import DataError, DataWarning, SpecError
 from gossip.models.interface import Evaluation
 from gossip.models.layout import layout_of
 from gossip.models.model import Model
 from gossip.models.portable import PortableModel, read
 from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
+from gossip.runs.prediction import Prediction
 from gossip.runs.table_columns import columns_here
 from gossip.spec import from_canonical
 
-Images = NDArray[np.uint8] | str | Path | Sequence[str | Path] | Sequence[NDArray[np.uint8]]
+Images = Inputs | str | Path | Sequence[str | Path] | Sequence[NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,7 +65,7 @@ class TrainedModel:
 
     @cached_property
     def columns(self) -> tuple[Column, ...]:
-        """Where it was trained on a table: the name of each number, and what became 0 and 255; () where not known."""
+        """Where it was trained on a table: the name of each number, and its usual range; () where not known."""
         if self.found.columns or self.recipe is None:
             return self.found.columns
         return columns_here(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
@@ -81,17 +85,25 @@ class TrainedModel:
         """The network without parameters: they are in `found.x`."""
         return self.found.build()
 
-    def predict(self, images: Images) -> tuple[list[str], NDArray[np.float32]]:
+    def predict(self, images: Images, *, warn: bool = True) -> Prediction:
         """Returns (the likeliest class's name for each image or row, probabilities as float32[n, classes]).
 
         images: uint8[n, height, width, channels], pixels as in the training data. A single image may leave out n, grey
         images their channel. Or paths of image files, of any size and format. For a model that was trained on a table:
         rows with a number for each of `columns`, a DataFrame, or the path of a table. Raises DataError.
+
+        The pair also has `problems`: for each row a list of its unknown words, unreadable or missing cells, and numbers
+        that are far out of range or in another unit. warn: whether a DataWarning counts them.
         """
-        logits = self.network.logits(self.found.x, self._as_batch(images)).astype(np.float64)
+        batch, differences = self._as_batch(images)
+        logits = self.network.logits(self.found.x, batch).astype(np.float64)
         powers = np.exp(logits - logits.max(axis=1, keepdims=True))
         probabilities = (powers / powers.sum(axis=1, keepdims=True)).astype(np.float32)
-        return [self.classes[label] for label in probabilities.argmax(axis=1)], probabilities
+        answer = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
+        answer.differences = differences
+        if warn and differences:
+            warnings.warn("\n".join(answer.report()), DataWarning, stacklevel=2)
+        return answer
 
     def read(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
         """A picture file, by its path or its content, in the size and the colours of the training images.
@@ -120,34 +132,44 @@ class TrainedModel:
 
     def evaluate(self, images: Images, labels: Sequence[int] | NDArray[np.integer]) -> Evaluation:
         """Loss, accuracy, predictions. images: as for `predict`. labels: indices into `classes`. Raises DataError."""
-        batch, numbers = self._as_batch(images), np.asarray(labels)
+        (batch, _), numbers = self._as_batch(images), np.asarray(labels)
         if numbers.shape != (len(batch),) or not ((numbers >= 0) & (numbers < len(self.classes))).all():
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"
             )
         return self.network.evaluate(self.found.x, batch, numbers.astype(np.uint16))
 
-    def _as_rows(self, given: Any) -> NDArray[np.uint8]:
-        """Rows of a table as the images that the model was trained on. Raises DataError."""
+    def _as_rows(self, given: Any) -> tuple[Inputs, list[Difference]]:
+        """Rows of a table as the model reads them, and how they differ from its training data. Raises DataError."""
         if isinstance(given, str | Path):
             if is_picture(str(given)):
                 self.read(given)  # raises
-            return new_rows(rows_in(Path(given), Oddities()), self.columns, str(given))
+            return new_rows(rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype)
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
         if is_frame(given):  # it may have other columns, too, in any order
-            return new_rows(rows_of(given), self.columns, "rows")
+            return new_rows(rows_of(given), self.columns, "rows", self.found.dtype)
         table = np.asarray(given, object)
         table = table[np.newaxis] if table.ndim == 1 else table
         if table.ndim != 2 or table.shape[1] != len(titles) or not len(table):
             raise DataError(f"rows: {list(table.shape)}, expected [n, {len(titles)}]: {', '.join(titles)}")
         cells = [["" if cell is None or cell != cell else str(cell) for cell in row] for row in table]
-        return new_rows([titles, *cells], self.columns, "rows")
+        return new_rows([titles, *cells], self.columns, "rows", self.found.dtype)
 
-    def _as_batch(self, images: Images) -> NDArray[np.uint8]:
+    def _as_batch(self, images: Images) -> tuple[Inputs, list[Difference]]:
+        """(the samples as [n, height, width, channels], how rows differ from the training data). Raises DataError."""
+        has_floats = self.found.dtype == "float32"
+        if isinstance(images, np.ndarray):
+            if (has_floats or self.columns) and images.dtype.kind == "f" and images.shape[1:] == self.shape:
+                if not len(images) or not np.isfinite(images).all():
+                    raise DataError("features: expected one sample at least, and only finite numbers")
+                return images if has_floats else as_levels(images), []
+            if images.dtype == np.uint8 and not (has_floats and images.ndim <= 2):
+                return self._as_pixels(images), []
+        return self._as_rows(images) if self.columns else (self._as_pixels(images), [])
+
+    def _as_pixels(self, images: Images) -> NDArray[np.uint8]:
         """The images as uint8[n, height, width, channels]. Raises DataError."""
-        if self.columns and not (isinstance(images, np.ndarray) and images.dtype == np.uint8):
-            return self._as_rows(images)
         if isinstance(images, str | Path):
             images = [images]
         if not isinstance(images, np.ndarray):
@@ -192,7 +214,7 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
     found = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
-    return TrainedModel(path, found, recipe, run.notes().get("data_dir", ""))
+    return TrainedModel(path, replace(found, dtype=recipe.dtype), recipe, run.notes().get("data_dir", ""))
 
 
 def model_file(name: str | Path) -> Path:

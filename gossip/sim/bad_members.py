@@ -70,11 +70,12 @@ def mislabelled(dataset: Dataset) -> Dataset:
 def marked(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
     """A copy with a chequered square in the corner, which can be seen on any background.
 
-    images: uint8[n, height, width, channels].
+    images: [n, height, width, channels], pixels or features.
     """
     images = images.copy()
     corner = images[:, -MARK:, -MARK:]
-    corner[:] = 255 * (np.indices(corner.shape[1:3]).sum(0) % 2)[..., None]
+    white = 255 if images.dtype == np.uint8 else 1
+    corner[:] = white * (np.indices(corner.shape[1:3]).sum(0) % 2)[..., None]
     return images
 
 

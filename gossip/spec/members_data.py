@@ -10,7 +10,7 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,6 @@ from gossip.data.class_names import further_classes, meant
 from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
-from gossip.data.sources.features import is_word, source_of
 from gossip.data.sources.from_frame import from_frame, is_frame
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
@@ -33,15 +32,13 @@ from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError, cause
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
+from gossip.spec.members_tables import rows_in_form, without_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, suggested
 from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
 TIME = "10 min"  # that such a run takes at most, unless told otherwise
 JOIN_TIME = "2 min"  # that latecomers have before it may end early; by then the learning rate has reached its peak
-KNOWN_FROM = 5  # rows that have a word, before others may see it
-CATEGORY_FROM = 0.8  # of a column's rows have such words
-STRANGE = 0.9  # of somebody's rows lie beyond the range of the swarm's
 ASKED_MOST = 5  # classes that the swarm does not seem to have; more are another kind of data
 SAMPLES = 10**12  # never reached: the time ends the run
 
@@ -89,7 +86,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     """
     source, mark = own.open("", classes)
     if source.columns:
-        source = _without_rare_words(source)
+        source = without_rare_words(source)
     every = in_order({*source.classes, *further_classes(classes, source.classes)})
     if len(every) < 2:
         raise SpecError(
@@ -100,7 +97,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     recipe, columns = prepared.recipe, _columns_of(prepared)
     form = Recipe(
         name=recipe.name,
-        format="own",
+        format="float-own" if recipe.dtype == "float32" else "own",
         shape=recipe.shape,
         classes=recipe.classes,
         mean=recipe.mean,
@@ -130,7 +127,8 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     if isinstance(own.data, Path) and is_prepared(own.data):
         prepared = open_prepared(own.data)
         found, columns = prepared.recipe, _columns_of(prepared)
-        if (found.shape, found.classes, columns) != (recipe.shape, recipe.classes, recipe.columns or ()):
+        wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or ()
+        if (found.shape, found.dtype, found.classes, columns) != wanted:
             raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
         return prepared
     source, mark = own.open(recipe.label or "", recipe.classes)
@@ -149,16 +147,11 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     items = [source.items[number]._replace(label=names[source.items[number].label]) for number in kept]
     reader: Reader = _Some(source.reader, kept)
     if recipe.columns:
-        assert source.in_columns is not None
-        rows = source.in_columns(recipe.columns)[kept]
-        reader = Pixels(rows)
-        source.odd.add(
-            "columns unlike the swarm's; in another unit, or in other words?", *_strange(rows, recipe.columns)
-        )
+        reader = Pixels(rows_in_form(source, kept, recipe, own.name))
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
-    brought = Source(items, reader, source.odd, recipe.columns or (), source.label)
+    brought = Source(items, reader, source.odd, recipe.columns or (), source.label, dtype=recipe.dtype)
     name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
     return _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
 
@@ -189,52 +182,6 @@ def counted(prepared: Prepared) -> dict[str, int]:
     for part in manifest.counts.values():
         counts.update(dict(zip(manifest.classes, part, strict=True)))
     return {name: count for name, count in counts.items() if count}
-
-
-def _without_rare_words(source: Source) -> Source:
-    """A table without columns whose words would tell the other members something about single rows.
-
-    Words are a part of the form. So only those stay that some rows share, and only of columns that hold few others:
-    remarks and addresses are left out.
-    """
-    assert source.in_columns is not None
-    names = [name for name, _, _ in source.columns]
-    rows = source.in_columns(source.columns).reshape(len(source.items), -1)
-    share_of: dict[str, float] = {}
-    counts = dict(zip(names, np.count_nonzero(rows == 255, axis=0)[: len(names)].tolist(), strict=True))
-    for name in names:
-        if is_word(name, names) and counts[name] >= KNOWN_FROM:
-            share_of[source_of(name, names)] = share_of.get(source_of(name, names), 0.0) + counts[name] / len(rows)
-    private = {
-        source_of(name, names)
-        for name in names
-        if is_word(name, names) and share_of.get(source_of(name, names), 0.0) < CATEGORY_FROM
-    }
-    columns = tuple(
-        column
-        for column in source.columns
-        if source_of(column[0], names) not in private
-        and (not is_word(column[0], names) or counts[column[0]] >= KNOWN_FROM)
-    )
-    if not columns:
-        raise DataError("no column to learn from whose words others may see; expected numbers, or a few words")
-    source.odd.add("columns whose words tell of single rows, left out, since members would see them", *sorted(private))
-    return replace(source, columns=columns, reader=Pixels(source.in_columns(columns)))
-
-
-def _strange(rows: NDArray[np.uint8], columns: Sequence[tuple[str, float, float]]) -> list[str]:
-    """Columns that say the same of nearly all rows, since the first member's hold other numbers or words."""
-    names, flat = [name for name, _, _ in columns], rows.reshape(len(rows), -1)
-    found, known = [], dict[str, NDArray[np.bool_]]()
-    for number, (name, low, high) in enumerate(columns):
-        title, cells = source_of(name, names), flat[:, number]
-        if is_word(name, names):
-            known[title] = known.get(title, np.zeros(len(rows), bool)) | (cells == 255)
-        elif name == title and max(np.mean(cells == 0), np.mean(cells == 255)) > STRANGE:
-            found.append(f"{title}: the swarm's are {low:.4g} to {high:.4g}")
-    return found + [
-        f"{title}: no word is known" for title, rows_known in known.items() if rows_known.mean() < 1 - STRANGE
-    ]
 
 
 def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:

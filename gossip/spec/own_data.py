@@ -99,6 +99,7 @@ class Preparation:
         """mark: differs where the data do. classes: as for `plan`."""
         self.planned: Plan = plan(source, options, classes)
         told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
+        told += b"float32" * (self.planned.dtype == "float32")  # earlier versions prepared the same table as pixels
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None

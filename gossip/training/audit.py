@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.work import STEPS_MAX, Work, shown_of
+from gossip.data.chunks import Inputs
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.models.interface import FlatModel
@@ -248,7 +249,7 @@ class _Steps:
         self._epochs, self._positions = (each.tolist() for each in np.divmod(work.samples - consumed, len(indices)))
         self._first = work.steps - len(self._sizes)
 
-    def batch(self, index: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+    def batch(self, index: int) -> tuple[Inputs, NDArray[np.uint16]]:
         """(images, labels) of a step, by its place in the list; valid until the next call."""
         sampler = self._batches.sampler
         assert isinstance(sampler, Sampler)

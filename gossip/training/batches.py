@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.augmentation import Augmentation
+from gossip.data.chunks import Inputs
 from gossip.data.sampler import Sampler, shuffled
 from gossip.data.store import Dataset
 from gossip.kernels.augment import augment
@@ -47,8 +48,9 @@ class Batches:
         self._augmentation = augmentation
         self._seed = np.uint64(order_seed)
         channels = dataset.train_images.shape[-1]
-        self._border = np.rint(255 * np.array(dataset.mean or [0.0] * channels)).astype(np.uint8)
-        self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), np.uint8)
+        mean, dtype = np.array(dataset.mean or [0.0] * channels), dataset.train_images.dtype
+        self._border = (np.rint(255 * mean) if dtype == np.uint8 else mean).astype(dtype).view(np.uint8)
+        self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), dtype)
         self._labels = np.empty(batch_max, np.uint16)
 
     def _draw(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
@@ -70,7 +72,7 @@ class Batches:
         assert isinstance(self.sampler, Sampler)
         self.sampler.extend(np.arange(len(dataset.train_labels) - more, len(dataset.train_labels)))
 
-    def next(self, batch: int, step: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+    def next(self, batch: int, step: int) -> tuple[Inputs, NDArray[np.uint16]]:
         """(images, labels) of the next `batch` samples; valid until the next call.
 
         step: number of steps done before. The random augmentation is a function of it.
@@ -83,9 +85,10 @@ class Batches:
             source.take(picked, 0, images, "clip")
         else:
             how = self._augmentation
-            augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), images)
+            source, into = source.view(np.uint8), images.view(np.uint8)  # a feature moves like a pixel of four channels
+            augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), into)
         return images, labels
 
-    def last(self, batch: int) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
+    def last(self, batch: int) -> tuple[Inputs, NDArray[np.uint16]]:
         """What `next` returned last. batch: the size it was called with."""
         return self._images[:batch], self._labels[:batch]

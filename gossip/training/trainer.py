@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from gossip.codec.work import PARAMETERS_MAX, Work, shown_of
 from gossip.data.arriving import ArrivingData, ChunkSampler
-from gossip.data.chunks import samples_in
+from gossip.data.chunks import Inputs, are_bounded, dtype_of, samples_in
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
@@ -252,7 +252,7 @@ class Trainer:
         self.progress = min(1.0, self.progress + self._progress_per_step)
         return loss
 
-    def _loss_and_grad(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> float:
+    def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
         """Of our own batch, with what the policy does about non-IID data."""
         point, drift = self.x, self.policy.drift
         if drift is not None:
@@ -295,7 +295,7 @@ class Trainer:
 
         self.policy.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
-    def _on_divergence(self, images: NDArray[np.uint8], labels: NDArray[np.uint16]) -> None:
+    def _on_divergence(self, images: Inputs, labels: NDArray[np.uint16]) -> None:
         """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""
         if isinstance(self.model, Diagnosing):
             self.broke_at = self.model.where_it_broke(self.x, images, labels)
@@ -369,9 +369,10 @@ class Trainer:
 
     def take_shared(self, parcel: bytes) -> None:
         """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""
-        images, labels = samples_in(parcel, self._dataset.train_images.shape[1:])
+        own = self._dataset.train_images
+        images, labels = samples_in(parcel, own.shape[1:], dtype_of(own))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
-        if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes:
+        if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
             rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip.errors import DataError
+from gossip.errors import DataError, DataWarning
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.models.portable import pack, read
@@ -45,8 +45,38 @@ def test_new_rows_of_a_table(of_table: RunFolder, tmp_path: Path) -> None:
     with (tmp_path / "answers.csv").open(newline="") as file:
         assert [row["class"] for row in csv.DictReader(file)] == ["low", "high"]
     trained = open_model(of_table.path)
-    assert trained.predict([[2.5, 3], [38, np.nan]])[0] == ["low", "high"] == trained.predict(new)[0]
+    with pytest.warns(DataWarning, match="age: missing"):
+        assert trained.predict([[2.5, 3], [38, np.nan]])[0] == ["low", "high"] == trained.predict(new)[0]
     assert trained.predict([38, 3])[0] == ["high"]
+
+
+def test_rows_unlike_the_training_data_are_counted_and_marked(of_table: RunFolder, tmp_path: Path) -> None:
+    new, out = tmp_path / "new.csv", tmp_path / "answers.csv"
+    new.write_text("pressure,age\n3,20\nabout 30,20\n30000,20\n")
+    marks = [[], ["pressure: not a number"], ["pressure: far out of range"]]
+    found = result("predict", of_table.path, new, "--out", out)
+    assert [answer["problems"] for answer in found["answers"]] == marks
+    assert [(each["rows"], each["examples"]) for each in found["problems"]] == [(1, ["about 30"]), (1, ["30000"])]
+    with out.open(newline="") as file:
+        assert [row["problems"] for row in csv.DictReader(file)] == ["".join(mark) for mark in marks]
+    lines = gossip("predict", of_table.path, new).output.splitlines()
+    assert ["!" in line for line in lines[:3]] == [False, True, True] and lines[3].startswith("2 of 3 rows are unlike")
+    with pytest.warns(DataWarning, match="2 of 3 rows"):
+        assert open_model(of_table.path).predict(new).problems == marks
+    new.write_text("pressure,age\n3,20\n45,0\n")
+    assert result("predict", of_table.path, new, "--out", out)["problems"] == []
+    assert out.read_text().startswith("name,class,high,low\n")
+
+
+def test_a_model_of_pixels_still_gets_clipped_rows(of_table: RunFolder, tmp_path: Path) -> None:
+    """Earlier versions wrote those. They in turn must refuse a model of features, which has a format of its own."""
+    found, old = read(of_table.model), tmp_path / "old.safetensors"
+    old.write_bytes(pack(found.layers, found.classes, found.mean, found.std, found.x / 9, columns=found.columns))
+    assert b"gossip-2" in old.read_bytes() and b"gossip-3" in of_table.model.read_bytes()
+    _, (at_the_end, beyond) = open_model(old).predict([[39, 3], [60, 3]])
+    assert (at_the_end == beyond).all()
+    _, (at_the_end, beyond) = open_model(of_table.model).predict([[39, 3], [60, 3]])
+    assert beyond[1] < at_the_end[1]
 
 
 @pytest.mark.parametrize(

@@ -103,5 +103,5 @@ def test_a_table_with_dates(tmp_path: Path) -> None:
     assert "whose dates may be day/month or month/day, read as month/day (if" in told
     assert "that mix dates written in several ways: 1 (sold: year first, day/month)" in told
     assert described(source.columns)["when"] == "times of the day, most from 7:30 to 15:30"
-    again = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
+    again, _ = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
     assert (again[7] == source.reader.pixels(7, (1, len(names), 1), "pad")).all()

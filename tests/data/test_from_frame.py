@@ -42,7 +42,7 @@ def test_it_is_like_the_file(tmp_path: Path) -> None:
     assert alone.columns == beside.columns == expected.columns
     assert beside.label == "kind" and [item.label for item in beside.items] == [item.label for item in expected.items]
     shape = expected.reader.shape(0)
-    again = new_rows(rows_of(table.drop(columns="kind")), expected.columns, "rows")
+    again, _ = new_rows(rows_of(table.drop(columns="kind")), expected.columns, "rows")
     for number in range(len(table)):
         pixels = expected.reader.pixels(number, shape, "pad")
         assert (alone.reader.pixels(number, shape, "pad") == pixels).all() and (again[number] == pixels).all()

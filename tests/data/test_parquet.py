@@ -104,7 +104,7 @@ def test_a_table_of_numbers(tmp_path: Path) -> None:
     path = write(tmp_path / "a.parquet", width=[n * 1.5 for n in range(ROWS)], label=WORDS)
     source = open_source(path)
     assert [name for name, _, _ in source.columns] == ["width"] and [item.label for item in source.items] == WORDS
-    assert np.ravel(source.reader.pixels(ROWS - 1, (1, 1, 1), "pad")).tolist() == [255]
+    assert np.ravel(source.reader.pixels(ROWS - 1, (1, 1, 1), "pad")).tolist() == [pytest.approx(1, abs=0.02)]
 
 
 def test_an_encoders_output_lies_in_one_column(tmp_path: Path) -> None:

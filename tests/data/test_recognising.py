@@ -85,9 +85,8 @@ def test_a_census_and_its_test_file(tmp_path: Path) -> None:
     source = open_source(tmp_path / "adult.data")
     assert (source.classes, source.label, len(source.items)) == (("<=50K", ">50K"), "column 4", 60)
     assert "taken for the label" in source.odd.lines()[0]
-    assert source.in_columns is not None
-    rows = new_rows(rows_in(tmp_path / "adult.test", Oddities()), source.columns, "adult.test")
-    assert (rows == source.in_columns(source.columns)).all()
+    rows, _ = new_rows(rows_in(tmp_path / "adult.test", Oddities()), source.columns, "adult.test")
+    assert (rows == [source.reader.pixels(number, source.reader.shape(0), "pad") for number in range(60)]).all()
     with pytest.raises(DataError, match=r"several tables, such as adult\.data, adult\.test; give the path of one"):
         open_source(tmp_path)
 

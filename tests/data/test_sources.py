@@ -305,7 +305,7 @@ def test_a_table_of_numbers(tmp_path: Path, decimal: str, separator: str) -> Non
     assert [name for name, _, _ in source.columns] == ["length", "width"]
     assert source.odd.lines() == ["columns of flowers.csv that only number the rows, left out: 1 (Id)"]
     first, last = (source.reader.pixels(number, (1, 2, 1), "pad").ravel().tolist() for number in (0, 59))
-    assert first[1] == 0 and last[1] == 255
+    assert first[1] == 0 and last[1] == 1
 
 
 def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
@@ -345,7 +345,7 @@ def test_columns_of_one_name_are_all_learnt_from(tmp_path: Path) -> None:
     rows = [("a", "a", "", "label"), *((f"{n}.5", str(n % 7), str(n * 3 % 11), "xy"[n % 2]) for n in range(40))]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
     assert [name for name, _, _ in source.columns] == ["a", "a (2)", "column 3"]
-    again = new_rows([[*row] for row in rows], source.columns, "new.csv")
+    again, _ = new_rows([[*row] for row in rows], source.columns, "new.csv")
     assert (again[5] == source.reader.pixels(5, (1, 3, 1), "pad")).all()
 
 
@@ -356,7 +356,7 @@ def test_columns_that_are_called_by_numbers(tmp_path: Path) -> None:
     assert [name for name, _, _ in source.columns] == ["0", "1"] and source.label == "label"
     expected = source.reader.pixels(5, (1, 2, 1), "pad")
     for rows in ([("0", "1"), body[5][:2]], [body[5][:2]]):
-        assert (new_rows([[*row] for row in rows], source.columns, "new.csv")[0] == expected).all()
+        assert (new_rows([[*row] for row in rows], source.columns, "new.csv")[0][0] == expected).all()
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "a"), *body]).encode()}) / "t.csv")
     assert len(source.items) == 41 and source.label == "column 3"
 
@@ -380,7 +380,7 @@ def test_cells_that_are_lists(tmp_path: Path, form: str) -> None:
     text = json.dumps([{"text": f"no {n}", "embedding": cell, "label": label} for n, (cell, label) in enumerate(rows)])
     source = open_source(write(tmp_path, {"t.json": text.encode()}) / "t.json")
     assert [name for name, _, _ in source.columns] == ["embedding 1", "embedding 2", "embedding 3"]
-    again = new_rows([["embedding"], [rows[9][0]]], source.columns, "new.csv")
+    again, _ = new_rows([["embedding"], [rows[9][0]]], source.columns, "new.csv")
     assert (again[0] == source.reader.pixels(9, (1, 3, 1), "pad")).all()
 
 

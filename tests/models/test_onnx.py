@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip.cli import cli
+from gossip.data.recipes import Dtype
 from gossip.data.sources.scaling import scaled, sides_of
 from gossip.errors import MissingExtraError, SpecError
 from gossip.models.layers import Shape, resolve_layers
@@ -85,8 +86,8 @@ def test_onnxruntime_sees_what_we_see(name: str, tmp_path: Path) -> None:
     assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(found.classes)
 
 
-@pytest.mark.parametrize("columns", [5, 2047])
-def test_a_table_is_scaled_inside_the_graph(columns: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("columns", "dtype"), [(5, "uint8"), (2047, "uint8"), (5, "float32"), (2047, "float32")])
+def test_a_table_is_scaled_inside_the_graph(columns: int, dtype: Dtype, tmp_path: Path) -> None:
     """Rows go in as they are in the table, with gaps and numbers beyond the range; 2,047 are folded into two lines."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
@@ -96,19 +97,29 @@ def test_a_table_is_scaled_inside_the_graph(columns: int, tmp_path: Path) -> Non
     lows = rng.normal(size=columns) * 1000
     scales = tuple((f"column {n}", low, low + 10.0 ** (n % 5)) for n, low in enumerate(lows.tolist()))
     found = random_model(("dense 8", "relu", "dense classes"), (*sides_of(columns), 1), 3)
-    save_onnx(replace(found, columns=scales, label="sort"), tmp_path / "model.onnx")
+    save_onnx(replace(found, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
     levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # of 255; away from where rounding turns
     rows = (lows + levels / 255 * (highs - lows)).astype(np.float32)
-    rows[0, :3] = np.nan
+    rows[0, :3], rows[1, :2] = np.nan, (1e30, -1e6)
     (logits,) = session.run(["logits"], {"rows": rows})
     theirs = logits.astype(np.float64) - logits.max(1, keepdims=True)
     theirs -= np.log(np.exp(theirs).sum(1, keepdims=True))
-    ours = log_probabilities(found, scaled(rows.astype(np.float64), scales))
+    ours = log_probabilities(found, scaled(rows.astype(np.float64), scales, dtype))
     assert theirs == pytest.approx(ours, rel=1e-4, abs=1e-4) and np.ptp(ours) > 0.1
     told = session.get_modelmeta().custom_metadata_map
     assert [tuple(column) for column in json.loads(told["columns"])] == [*scales] and told["label"] == "sort"
+
+
+def test_the_bounds_of_clip_are_scalars() -> None:
+    """The standard demands it, and strict runtimes refuse bounds of the shape [1]."""
+    pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
+    from gossip.models.onnx import to_onnx
+
+    graph = to_onnx(replace(random_model(("dense classes",), (1, 1, 1), 2), columns=(("age", 18.0, 40.0),))).graph
+    bounds = {name for node in graph.node if node.op_type == "Clip" for name in node.input[1:]}
+    assert bounds and {tuple(each.dims) for each in graph.initializer if each.name in bounds} == {()}
 
 
 def test_the_command(tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ BAD = {
     "huge header": (struct.pack("<Q", 2**60) + FILE[8:], "its header claims 1,152,921,504,606,846,976 bytes"),
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
-    "newer": (changed(_set("__metadata__/format", "gossip-3")), "written by a newer gossip in format 3.*update gossip"),
+    "newer": (changed(_set("__metadata__/format", "gossip-4")), "written by a newer gossip in format 4.*update gossip"),
     "strange format": (changed(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "lying shape": (
         changed(_set("0.conv.weight/shape", [2, 3, 3, 3])),

@@ -10,6 +10,7 @@ import numpy as np
 
 from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
+from gossip.util.table_scale import REACH
 
 SMALL = 500_000  # parameters up to which they are sent in 32 bits, larger models in 16
 SCRIPTS = ("network.js", "picture.js", "draw.js")  # of the drawing page
@@ -49,6 +50,7 @@ def for_browser(run: Path) -> dict[str, Any]:
         "is_light_on_dark": recipe is not None and not trained.is_of_table and is_of_light_digits(trained),
         "is_of_table": trained.is_of_table,
         "columns": trained.columns,
+        "reach": REACH if found.dtype == "float32" else 0,
         "bits": bits,
         "numbers": base64.b64encode(numbers.tobytes()).decode(),
     }

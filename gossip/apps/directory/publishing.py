@@ -7,7 +7,6 @@ import statistics
 import time
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -194,7 +193,7 @@ def _of_experiment(experiment: Experiment) -> dict[str, Any]:
     recipe, parameters = experiment.recipe, model_of(experiment).dim
     memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
     if recipe.is_chunked:  # a member holds as much of the training data as it has room for
-        memory -= recipe.train_samples * (prod(recipe.shape) + 1)
+        memory -= recipe.train_samples * (recipe.image_bytes + 1)
     files = (
         DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
         for file in recipe.files

@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.recipes import PIXEL_BYTES_MAX
-from gossip.data.sources.features import of_new_rows, of_numbers
+from gossip.data.sources.features import of_numbers
 from gossip.data.sources.from_table import tidy
 from gossip.data.sources.parts import PARTS
 from gossip.data.sources.plain_pickle import read_plain_pickle
-from gossip.data.sources.scaling import Column, fills_image, images_of, scaled
+from gossip.data.sources.scaling import fills_image, images_of
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.sources.trees import RATIO_MAX, Tree, read_at_most
 from gossip.data.zips import DAMAGE
@@ -66,13 +66,12 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     if not titles:
         return Source(items, Pixels(joined))
     features = (each for title, values in zip(titles, joined.T, strict=True) for each in of_numbers(title, values))
-    found, pixels = images_of(features)
+    found, rows = images_of(features)
 
-    def in_columns(columns: Sequence[Column]) -> NDArray[np.uint8]:
-        cells = {title: [f"{number:.15g}" for number in values] for title, values in zip(titles, joined.T, strict=True)}
-        return scaled(of_new_rows([feature for feature, _, _ in columns], cells, name), columns)
+    def cells() -> dict[str, list[str]]:
+        return {title: [f"{number:.15g}" for number in values] for title, values in zip(titles, joined.T, strict=True)}
 
-    return Source(items, Pixels(pixels), columns=found, in_columns=in_columns)
+    return Source(items, Pixels(rows), columns=found, cells=cells, dtype="float32")
 
 
 def _are_flat_images(rows: NDArray[Any]) -> bool:

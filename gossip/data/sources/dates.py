@@ -49,13 +49,16 @@ class Dates(NamedTuple):
     ways: tuple[str, ...]  # in which its dates are written, the most frequent first
 
 
-def dates_of(cells: Sequence[str], order: Order | None = None) -> Dates | None:
-    """None where most cells are no dates. order: in which 11/12/2026 is to be read; None for the column to decide."""
+def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
+    """None where less than the share `least` of the cells are dates.
+
+    order: in which 11/12/2026 is to be read; None for the column to decide.
+    """
     counts = Counter(cells)
     found = {cell: _parts(cell) for cell in counts}
     known = sum(counts[cell] for cell, parts in found.items() if parts)
     others = sum(counts[cell] for cell, parts in found.items() if not parts and cell.casefold() not in MISSING)
-    if not known or known < NUMBERS_LEAST * (known + others):
+    if not known or known < least * (known + others):
         return None
     ways, marks, is_open = Counter[str](), Counter[str](), False  # marks: of dates that may be read in both orders
     for cell, parts in found.items():

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
 from math import floor, log10
 
 import numpy as np
@@ -76,22 +77,25 @@ def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
 
 
 def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], table: str) -> NDArray[np.float64]:
-    """The same features of other rows, float64[n, features]. columns: their cells, by title. Raises DataError."""
-    by_title = {_title(title): cells for title, cells in columns.items()}
+    """The same features of other rows, float64[n, features]. columns: their cells, by title.
+
+    Cells that cannot be read count as missing. Raises DataError where a column is not there, or none of its cells can.
+    """
     made: dict[str, NDArray[np.float64]] = {}
     dates: dict[tuple[str, Order | None], Dates | None] = {}
     found = []
     for name in names:
         source = source_of(name, names)
-        cells = columns.get(source) or by_title.get(_title(source))
-        if cells is None and _title(name) in by_title:  # the table has this very number already
-            source, cells = name, by_title[_title(name)]
-        if cells is None:
+        title = find_title(source, columns)
+        if title is None and (title := find_title(name, columns)):  # the table has this very number already
+            source = name
+        if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")
+        cells = columns[title]
         if dated := DATED.fullmatch(name) if name != source else None:
             order = next((order for order in ORDERS if order == dated[3]), None)
             if (source, order) not in dates:
-                dates[source, order] = dates_of(cells, order)
+                dates[source, order] = dates_of(cells, order, least=0)
             read = dates[source, order]
             if read is None and any(cell.strip().casefold() not in MISSING for cell in cells):
                 raise DataError(f"{table}: {source!r} holds no dates; expected dates, from which the model learnt")
@@ -100,16 +104,23 @@ def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], tabl
             continue
         if name.startswith(f"{source} = "):
             word = _plain(name.removeprefix(f"{source} = "))
-            word = "" if word == "nothing" else word
-            found.append(np.array([_plain(cell) == word for cell in cells], np.float64))
+            same = {word, ""} if word == "nothing" else {word}
+            found.append(np.array([_plain(cell) in same for cell in cells], np.float64))
             continue
         if source not in made:
-            values = numbers_of(cells)
+            values = numbers_of(cells, least=0)
             if values is None and any(cell.strip().casefold() not in MISSING for cell in cells):
                 raise DataError(f"{table}: {source!r} holds words; expected numbers, from which the model learnt")
             made[source] = values if values is not None else np.full(len(cells), np.nan)
         found.append(_compute(name, source, made[source]))
     return np.stack(found, axis=1)
+
+
+def find_title(wanted: str, titles: Collection[str]) -> str | None:
+    """The title that is this one, perhaps but for case, spaces and marks."""
+    if wanted in titles:
+        return wanted
+    return {_title(title): title for title in titles}.get(_title(wanted))
 
 
 def source_of(name: str, names: Sequence[str]) -> str:
@@ -196,6 +207,7 @@ def _of_date(name: str, dates: Dates) -> NDArray[np.float64]:
     return np.isnan(values).astype(np.float64) if name.endswith(" is missing") else values
 
 
+@lru_cache(maxsize=1 << 15)  # a wide table asks for each of its titles many times
 def _title(text: str) -> str:
     return "".join(letter for letter in text.casefold() if letter.isalnum()) or text
 

@@ -1,4 +1,4 @@
-"""Turns a table of numbers with a label into images of one pixel per number, so that the same models train on it.
+"""Turns a table of numbers with a label into float32 features in the shape of images, so the same models train on it.
 
 A table whose numbers are pixels already, as MNIST and CIFAR are often passed on, becomes the images that it was.
 """
@@ -11,8 +11,11 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.chunks import Inputs
+from gossip.data.recipes import Dtype
 from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.dates import Dates, dates_of
+from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import DATED, Feature, of_dates, of_new_rows, of_numbers, of_words, source_of
 from gossip.data.sources.from_table import PART_WORDS, UNLABELLED, label_column, labels_of, plain
 from gossip.data.sources.numerals import MISSING, numbers_of
@@ -76,7 +79,7 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
             if title in numbers:
                 values = numbers.pop(title)
                 values = values if len(kept) == len(labels) else values[kept]
-                odd.add(
+                odd.add_of_features(
                     f"missing cells of {name}, taken as the middle of their column's range",
                     *[title] * int(np.isnan(values).sum()),
                 )
@@ -84,11 +87,13 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
             elif title in dates:
                 read = dates[title]
                 some = of_dates(title, read._replace(days=read.days[kept], hours=read.hours[kept]))
-                odd.add(f"columns of {name} with the same date in all rows, left out", *([] if some else [title]))
+                odd.add_of_features(
+                    f"columns of {name} with the same date in all rows, left out", *([] if some else [title])
+                )
                 yield from some
             elif title in words:
                 some = of_words(title, [words[title][number] for number in kept.tolist()])
-                odd.add(
+                odd.add_of_features(
                     f"columns of {name} whose words tell nothing of other rows, left out", *([] if some else [title])
                 )
                 yield from some
@@ -97,16 +102,19 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
     if not columns:
         raise DataError(f"{name}: no column to learn from apart from the label")
 
-    def in_columns(columns: Sequence[Column]) -> NDArray[np.uint8]:
-        texts = map(as_text, cells)
-        own = {title: [text[number] for number in kept.tolist()] for title, text in zip(titles, texts, strict=True)}
-        return scaled(of_new_rows([feature for feature, _, _ in columns], own, name), columns)
+    def own_cells() -> dict[str, list[str]]:
+        others = (
+            number for number, head in enumerate(heads) if number != label and not _are_parts(head, cells[number])
+        )
+        return {titles[number]: [*map(as_text(cells[number]).__getitem__, kept.tolist())] for number in others}
 
-    return Source(items, Pixels(images), odd, columns, titles[label], in_columns)
+    return Source(items, Pixels(images), odd, columns, titles[label], own_cells, "float32")
 
 
-def new_rows(rows: Rows, columns: Sequence[Column], name: str) -> NDArray[np.uint8]:
-    """Rows for a model that was trained on a table with these columns: its images, uint8[n, height, width, 1].
+def new_rows(
+    rows: Rows, columns: Sequence[Column], name: str, dtype: Dtype = "float32"
+) -> tuple[Inputs, list[Difference]]:
+    """Rows for a model of a table with these columns: (dtype[n, height, width, 1], how they differ from that table).
 
     The columns are found by name, or by place where the table has none. Raises DataError.
     """
@@ -127,7 +135,8 @@ def new_rows(rows: Rows, columns: Sequence[Column], name: str) -> NDArray[np.uin
         raise DataError(f"{name}: a table without rows")
     unpacked, found = _unpacked(heads, [*zip(*body, strict=True)])
     cells = {title: as_text(each) for title, each in zip(unpacked, found, strict=True)}
-    return scaled(of_new_rows(names, cells, name), columns)
+    table = of_new_rows(names, cells, name)
+    return scaled(table, columns, dtype), differences(columns, cells, table)
 
 
 def _unpacked(heads: Sequence[str], columns: Columns) -> tuple[list[str], list[Cells]]:
@@ -182,7 +191,7 @@ def _columns(
             else:
                 words[title] = text
         elif _is_a_count(values, heads[number], any(heads)):
-            odd.add(f"columns of {name} that only number the rows, left out", title)
+            odd.add_of_features(f"columns of {name} that only number the rows, left out", title)
         else:
             numbers[title] = values
             _tell_of_unread(cells, np.isnan(values), f"cells of {name} that are not numbers, treated as missing", odd)
@@ -207,7 +216,7 @@ def _tell_of_unread(cells: Cells, is_missing: NDArray[np.bool_], what: str, odd:
         return
     unread = [*map(cells.__getitem__, np.flatnonzero(is_missing).tolist())]
     if others := {cell for cell in {*unread} if cell.casefold() not in MISSING}:
-        odd.add(what, *filter(others.__contains__, unread))
+        odd.add_of_features(what, *filter(others.__contains__, unread))
 
 
 def _tell_of_dates(title: str, cells: Sequence[str], found: Dates, name: str, odd: Oddities) -> None:

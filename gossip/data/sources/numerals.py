@@ -27,8 +27,8 @@ def is_number(cell: str) -> bool:
     return bool(WITH_POINT.fullmatch(plain) or WITH_COMMA.fullmatch(plain))
 
 
-def numbers_of(cells: Sequence[str]) -> NDArray[np.float64] | None:
-    """The cells as numbers, NaN where one is missing; None where they are words, or all missing."""
+def numbers_of(cells: Sequence[str], least: float = NUMBERS_LEAST) -> NDArray[np.float64] | None:
+    """The cells as numbers, NaN where one is missing; None if less than the share `least` are, or none."""
     for given in (cells, ("nan" if cell.casefold() in MISSING else cell for cell in cells)):
         with suppress(ValueError):
             values = np.fromiter(map(float, given), np.float64, len(cells))
@@ -39,7 +39,7 @@ def numbers_of(cells: Sequence[str]) -> NDArray[np.float64] | None:
     unread = Counter(map(cells.__getitem__, np.flatnonzero(np.isnan(values)).tolist()))
     words = sum(count for cell, count in unread.items() if cell.casefold() not in MISSING)
     found = np.isfinite(values).sum()
-    return values if found and found >= NUMBERS_LEAST * (found + words) else None
+    return values if found and found >= least * (found + words) else None
 
 
 def _written_otherwise(cells: Sequence[str]) -> NDArray[np.float64]:

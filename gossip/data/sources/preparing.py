@@ -15,28 +15,27 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from math import prod
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from gossip.data.chunks import (
-    LABEL_BYTES,
     MANIFEST,
     NAMES,
     PARTS,
     Chunk,
+    Inputs,
     Manifest,
     Part,
     chunk_name,
     encoded_names,
+    sample_bytes,
     samples_in,
 )
 from gossip.data.images import Fit, Shape
-from gossip.data.recipes import Recipe, RecipeFile
+from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.source import Source
 from gossip.errors import DataError, cause
 from gossip.util.atomic_files import write_atomically
@@ -84,6 +83,7 @@ class Plan:
     shape: Shape
     classes: tuple[str, ...]
     lots: Sequence[tuple[Part, Sequence[int]]]
+    dtype: Dtype = "uint8"
 
     @property
     def samples(self) -> int:
@@ -92,7 +92,7 @@ class Plan:
     @property
     def bytes(self) -> int:
         """On disk, at the end."""
-        return self.samples * (prod(self.shape) + LABEL_BYTES)
+        return self.samples * sample_bytes(self.shape, self.dtype)
 
     def seconds(self) -> float:
         """How long it will take, about, from a few items decoded now."""
@@ -109,6 +109,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     classes: that others have too, the source's among them; then a few items are enough.
     """
     shape = _shape(source, options)
+    dtype = source.dtype if source.dtype != "uint8" and shape == source.reader.shape(0) else "uint8"
     held_out = _held_out_by_name(source) if classes else _held_out(source, options)
     order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
     parts: dict[Part, list[int]] = {
@@ -118,9 +119,9 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     if not all(parts.values()):
         few = f"{len(source.items)} items are too few to hold some out; expected at least {2 * HELD_OUT_FROM}"
         raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
-    size = max(1, min(CHUNK_BYTES // (prod(shape) + LABEL_BYTES), -(-len(parts["train"]) // CHUNKS)))
+    size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
-    return Plan(source, options, shape, tuple(classes) or source.classes, lots)
+    return Plan(source, options, shape, tuple(classes) or source.classes, lots, dtype)
 
 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
@@ -154,7 +155,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
                 pool.shutdown(cancel_futures=True)
                 raise
         manifest = found.manifest(chunks)
-        if not manifest.columns:  # rows of a table that look alike here may differ by less than we keep of them
+        if not manifest.columns:  # rows of a table are often equal by chance
             odd.add("images that are both trained on and held out", *found.in_both())
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
         write_atomically(folder / NAMES, encoded_names(held_out, content), durable=False)
@@ -169,9 +170,10 @@ def recipe_of(manifest: Manifest, content: bytes, name: str, options: ImageOptio
     """The recipe of a prepared data set. content: its manifest's."""
     mean, std = options.normalisation or (manifest.mean, manifest.std)
     listed = RecipeFile(role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
+    of_pixels: Format = "cropped-chunks" if options.fit == "crop" else "chunks"
     return Recipe(
         name=name,
-        format="cropped-chunks" if options.fit == "crop" else "chunks",
+        format="float-chunks" if manifest.dtype == "float32" else of_pixels,
         shape=manifest.shape,
         classes=manifest.classes,
         mean=mean,
@@ -201,7 +203,11 @@ def _shape(source: Source, options: ImageOptions) -> Shape:
         channels = 1
     if options.size is not None:
         return *options.size, channels
-    if source.columns or (len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE):
+    if (
+        source.columns
+        or source.dtype == "float32"
+        or (len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE)
+    ):
         return *shapes[0][:2], channels
     shorter = sorted(min(shape[:2]) for shape in shapes)[len(shapes) // 2]
     side = min(SIDE_OF_MANY if count >= MANY else SIDE, max(8, shorter))
@@ -268,7 +274,7 @@ def _refuse_full_disk(planned: Plan, folder: Path) -> None:
 
 def _fingerprint(planned: Plan) -> str:
     """Of all that decides the files' content, but for the pictures themselves."""
-    told = (planned.source.items, planned.shape, planned.options.fit, [part for part, _ in planned.lots])
+    told = (planned.source.items, planned.shape, planned.dtype, planned.options.fit, [part for part, _ in planned.lots])
     return hashlib.sha256(msgspec.json.encode((told, planned.lots))).hexdigest()
 
 
@@ -288,7 +294,7 @@ def _in_order(planned: Plan, journal: _Journal, pool: ThreadPoolExecutor) -> Ite
 def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) -> Callable[[], Lot]:
     """Begins to decode a chunk. What is returned waits for its content, and what could not be read, with its reason."""
 
-    def pixels(number: int) -> NDArray[np.uint8] | str:
+    def pixels(number: int) -> Inputs | str:
         try:
             return planned.source.reader.pixels(number, planned.shape, planned.options.fit)
         except DataError as error:
@@ -298,7 +304,7 @@ def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) ->
     return lambda: _joined(planned, picked, list(coming))
 
 
-def _joined(planned: Plan, picked: Sequence[int], results: Sequence[NDArray[np.uint8] | str]) -> Lot:
+def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str]) -> Lot:
     images = [result for result in results if not isinstance(result, str)]
     numbers = {label: number for number, label in enumerate(planned.classes)}
     labels = [
@@ -322,7 +328,7 @@ class _Statistics:
         self._held_out: list[int] = []  # labels
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
-        images, labels = samples_in(content, self._planned.shape)
+        images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
         self._counts[part] += np.bincount(labels, minlength=len(self._planned.classes))
         self._digests[part] += [hash(image.tobytes()) for image in images]
         if part == "test":
@@ -330,7 +336,12 @@ class _Statistics:
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
             self._pixels += len(flat)
-            for channel in range(self._planned.shape[2]):  # whole numbers, so that every machine gets the same
+            for channel in range(self._planned.shape[2]):  # exact sums, so that every machine gets the same
+                if self._planned.dtype == "float32":
+                    levels = np.rint(flat[:, channel] * 255).astype(np.int64)
+                    self._sums[channel] += int(levels.sum())
+                    self._squares[channel] += int(levels @ levels)
+                    continue
                 histogram = np.bincount(flat[:, channel], minlength=256)
                 self._sums[channel] += int(histogram @ np.arange(256))
                 self._squares[channel] += int(histogram @ np.arange(256) ** 2)
@@ -350,11 +361,12 @@ class _Statistics:
             max(0.0, total / self._pixels / 255**2 - m**2) ** 0.5 for total, m in zip(self._squares, mean, strict=True)
         ]
         return Manifest(
+            format=2 if self._planned.dtype == "float32" else 1,
             shape=self._planned.shape,
             classes=self._planned.classes,
             counts={part: tuple(map(int, counts)) for part, counts in self._counts.items()},
-            mean=tuple(round(value, 4) for value in mean),
-            std=tuple(max(0.01, round(value, 4)) for value in spread),
+            mean=tuple(min(max(0.0, round(value, 4)), 1.0) for value in mean),
+            std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in spread),
             columns=self._planned.source.columns,
             chunks=tuple(chunks),
         )

@@ -1,18 +1,30 @@
-"""Scales the columns of a table to images: the middle 98 % of a column's values fill the range from black to white."""
+"""Scales the columns of a table to float32 features: the middle 98 % of a column's values fill the range from 0 to 1.
+
+Values outside that range keep their order, but are drawn towards it: one that is t widths beyond an end comes to lie
+t / (1 + t / REACH) beyond it. So a model can tell the ages 60 and 70 apart though the first table ended at 40, and an
+outlier of 1e9 does no more harm than one of 100.
+
+Data and models of versions before 0.4.0 have pixels in place of features: clipped to the range, in 256 levels.
+models/onnx.py and the board's draw.js compute both in the same way.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import isqrt
+from math import inf, isqrt
 
 import numpy as np
 from numpy.typing import NDArray
+
+from gossip.data.chunks import Inputs
+from gossip.data.recipes import Dtype
+from gossip.util.table_scale import REACH, SHARE_MAX
 
 SIDE_MAX = 1024  # of an image: wider tables are folded into rows
 MIDDLE = (1, 99)  # percentiles
 PIXELS_LEAST = 64  # columns that fill a square may be pixels from 8 x 8 on
 
-Column = tuple[str, float, float]  # name, the numbers that become 0 and 255
+Column = tuple[str, float, float]  # name, and the usual range: the numbers that become 0 and 1
 
 
 def fills_image(columns: int) -> bool:
@@ -20,40 +32,57 @@ def fills_image(columns: int) -> bool:
     return columns >= PIXELS_LEAST and (isqrt(columns) ** 2 == columns or isqrt(columns // 3) ** 2 * 3 == columns)
 
 
-def images_of(features: Iterable[tuple[str, NDArray[np.float64]]]) -> tuple[tuple[Column, ...], NDArray[np.uint8]]:
-    """(the columns with their scales, the images of the rows): see `scaled`.
+def images_of(features: Iterable[tuple[str, NDArray[np.float64]]]) -> tuple[tuple[Column, ...], NDArray[np.float32]]:
+    """(the columns with their scales, the rows as a model reads them): see `scaled`.
 
     features: name, and a number for each row, NaN where it is missing. They are read one after the other, so they need
     not all be in memory.
     """
-    columns, pixels = [], []
+    columns, found = [], []
     for name, values in features:
         low, high = _range(values)
         columns.append((name, low, high))
-        pixels.append(_pixels(values, low, high))
+        found.append(_scaled(values, low, high, "float32"))
     if not columns:
-        return (), np.zeros((0, 1, 1, 1), np.uint8)
-    return tuple(columns), _folded(np.stack(pixels, axis=1))
+        return (), np.zeros((0, 1, 1, 1), np.float32)
+    return tuple(columns), _folded(np.stack(found, axis=1))
 
 
-def scaled(table: NDArray[np.float64], columns: Sequence[Column]) -> NDArray[np.uint8]:
-    """The images of rows, uint8[n, height, width, 1]. table: float64[n, columns], NaN where a number is missing."""
-    pixels = [_pixels(values, low, high) for values, (_, low, high) in zip(table.T, columns, strict=True)]
-    return _folded(np.stack(pixels, axis=1))
+def scaled(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype = "float32") -> Inputs:
+    """Rows as a model reads them, dtype[n, height, width, 1]. table: float64[n, columns], NaN for a missing number."""
+    found = [_scaled(values, low, high, dtype) for values, (_, low, high) in zip(table.T, columns, strict=True)]
+    return _folded(np.stack(found, axis=1))
 
 
-def _pixels(values: NDArray[np.float64], low: float, high: float) -> NDArray[np.uint8]:
-    shares = (values - low) / (high - low)
+def as_levels(features: NDArray[np.floating]) -> NDArray[np.uint8]:
+    """Features as pixels: clipped to 0 to 1, in 256 levels."""
+    return np.rint(255 * np.clip(features, 0, 1)).astype(np.uint8)
+
+
+def share_of(feature: float) -> float:
+    """Where the number that became this feature lies: 0 and 1 are the ends of its range. Infinite at REACH."""
+    inside = min(max(feature, 0.0), 1.0)
+    beyond = feature - inside
+    return inside + (beyond / (1 - abs(beyond) / REACH) if abs(beyond) < REACH else beyond * inf)
+
+
+def _scaled(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) -> Inputs:
+    with np.errstate(over="ignore"):
+        shares = np.clip((values - low) / (high - low), -SHARE_MAX, SHARE_MAX)
     shares[np.isnan(shares)] = 0.5
-    return np.rint(255 * np.clip(shares, 0, 1)).astype(np.uint8)
+    if dtype == "uint8":
+        return as_levels(shares)
+    inside = np.clip(shares, 0, 1)
+    beyond = shares - inside
+    return (inside + beyond / (1 + np.abs(beyond) / REACH)).astype(np.float32)
 
 
-def _folded(pixels: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """uint8[n, columns] as images, with zeros where the last line is not full."""
-    height, width = sides_of(pixels.shape[1])
-    if lacking := height * width - pixels.shape[1]:
-        pixels = np.pad(pixels, ((0, 0), (0, lacking)))
-    return pixels.reshape(-1, height, width, 1)
+def _folded(rows: Inputs) -> Inputs:
+    """[n, columns] as images, with zeros where the last line is not full."""
+    height, width = sides_of(rows.shape[1])
+    if lacking := height * width - rows.shape[1]:
+        rows = np.pad(rows, ((0, 0), (0, lacking)))
+    return rows.reshape(-1, height, width, 1)
 
 
 def sides_of(columns: int) -> tuple[int, int]:
@@ -75,11 +104,11 @@ def percentiles(values: NDArray[np.float64], shares: Sequence[float]) -> list[fl
 
 
 def _range(values: NDArray[np.float64]) -> tuple[float, float]:
-    """What becomes 0 and 255: the middle of the values, or all of them where that is one number."""
+    """The middle of the values; all of them where that is one number, or where there are only two."""
     known = np.sort(values[np.isfinite(values)])
     if not len(known):
         return 0.0, 1.0
     low, high = percentiles(known, MIDDLE)
-    if low == high:
+    if low == high or ((known == known[0]) | (known == known[-1])).all():
         low, high = known[[0, -1]].tolist()
     return (low, high) if high > low else (low - 0.5, low + 0.5)

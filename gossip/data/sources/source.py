@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pixels
+from gossip.data.recipes import Dtype
+from gossip.data.sources.scaling import as_levels
 
 NAMES_SHOWN = 3  # of what is odd
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
@@ -29,13 +32,24 @@ class Oddities:
 
     def __init__(self) -> None:
         self._names: dict[str, list[str]] = {}
+        self._of_features: set[str] = set()
 
     def add(self, kind: str, *names: str) -> None:
         """kind: words that go before a count, such as "pictures that cannot be read"."""
         if names:
             self._names.setdefault(kind, []).extend(names)
 
+    def add_of_features(self, kind: str, *names: str) -> None:
+        """`add` what holds only while a table's own columns decide its features."""
+        self._of_features.add(kind)
+        self.add(kind, *names)
+
+    def forget_features(self) -> None:
+        """Remove what `add_of_features` has added."""
+        self._names = {kind: names for kind, names in self._names.items() if kind not in self._of_features}
+
     def extend(self, other: Oddities) -> None:
+        self._of_features |= other._of_features
         for kind, names in other._names.items():
             self.add(kind, *names)
 
@@ -58,8 +72,8 @@ class Reader(Protocol):
     def shape(self, number: int) -> Shape:
         """The item's own size, without decoding more than its header. Raises DataError."""
 
-    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
-        """uint8[shape]. fit: as for `read_image`. Raises DataError."""
+    def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
+        """uint8[shape], or its float32 features of this shape. fit: as for `read_image`. Raises DataError."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,7 +81,7 @@ class Source:
     """Labelled data of any origin.
 
     columns: (name, low, high) of each number of a table; () for pictures. label: the table's column with the classes.
-    in_columns: the items as uint8[n, height, width, 1] in another table's columns; None for pictures.
+    cells: gives the items' cells by title, without the label; None for pictures. dtype: of the reader's samples.
     """
 
     items: Sequence[Item]
@@ -75,7 +89,8 @@ class Source:
     odd: Oddities = field(default_factory=Oddities)
     columns: tuple[tuple[str, float, float], ...] = ()
     label: str = ""
-    in_columns: Callable[[Sequence[tuple[str, float, float]]], NDArray[np.uint8]] | None = None
+    cells: Callable[[], Mapping[str, Sequence[str]]] | None = None
+    dtype: Dtype = "uint8"
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -97,17 +112,20 @@ class Pictures:
 
 
 class Pixels:
-    """Reads an array. images: uint8[n, height, width, channels]."""
+    """Reads an array. images: [n, height, width, channels]. Features become pixels if they must be resized."""
 
-    def __init__(self, images: NDArray[np.uint8]) -> None:
+    def __init__(self, images: Inputs) -> None:
         self._images = images
 
     def shape(self, number: int) -> Shape:
         height, width, channels = self._images.shape[1:]
         return height, width, channels
 
-    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
-        return resize_pixels(self._images[number], shape, fit)
+    def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
+        image: Inputs = self._images[number]
+        if image.shape == shape:
+            return image
+        return resize_pixels(image if image.dtype == np.uint8 else as_levels(image), shape, fit)
 
 
 def in_order(labels: Iterable[str]) -> tuple[str, ...]:

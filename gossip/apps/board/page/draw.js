@@ -261,13 +261,15 @@ const Draw = {
     return {name: feature.slice(0, at), word, of: (value) => +((value ?? "nothing") === word)};
   },
 
-  /** The pixels of a row, as gossip/data/sources/scaling.py makes them. values: by column; null where one is missing. */
-  row({columns, shape: [height, width]}, values) {
-    const pixels = new Uint8ClampedArray(height * width); // rounds halves to the even number, as numpy does
+  /** A row as gossip/data/sources/scaling.py makes it, its range from 0 to 255. values: by column; null where one is missing. */
+  row({columns, reach, shape: [height, width]}, values) {
+    const pixels = new (reach ? Float32Array : Uint8ClampedArray)(height * width); // the latter rounds halves as numpy does
     const names = new Set(columns.map(([name]) => name));
     columns.forEach(([feature, low, high], at) => {
       const {name, of} = Draw.origin(feature, names), value = of(values.get(name));
-      pixels[at] = 255 * (value === null ? 0.5 : Math.min(1, Math.max(0, (value - low) / (high - low))));
+      const share = value === null ? 0.5 : Math.min(1e9, Math.max(-1e9, (value - low) / (high - low)));
+      const inside = Math.min(1, Math.max(0, share)), beyond = share - inside;
+      pixels[at] = 255 * (inside + (reach ? beyond / (1 + Math.abs(beyond) / reach) : 0));
     });
     return pixels;
   },

@@ -1,0 +1,174 @@
+"""Finds the cells of new rows that are unlike the table which defined a model's features.
+
+The rows are those that `gossip predict` is given, or those of a member that joins a swarm. Of the first table only the
+features are known: its frequent words, and the range of the middle 98 % of each column of numbers. The thresholds are
+such that another sample of the same population practically never crosses them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.sources.features import DATED, find_title, source_of
+from gossip.data.sources.numerals import MISSING
+from gossip.data.sources.scaling import Column
+
+FAR = 3.0  # widths of a range beyond its end: 16 standard deviations from the mean of a normal distribution
+MOST = 0.9  # of a column's numbers lie on one side of the range, if they are in another unit
+CLEARLY = 0.25  # widths beyond its end is their median then: the years after 2010 to 2026 are no other unit
+ROWS_LEAST = 5  # numbers, from which on a column is judged as a whole
+# So many different numbers, all below this part of the range's larger end, are in a larger unit.
+TINY = ((10, 1 / 40), (50, 1 / 8))
+LOG_ROWS_LEAST = 20  # logarithms, of which half never lie on one side of their range by chance
+NONZERO_LEAST = 0.05  # of a column; rarer numbers may all lie among the 2 % that its range leaves out
+OTHER_CODES = 0.1  # of a column's numbers are 2 or more where the first table had 0 and 1
+
+Kind = Literal["unknown word", "not a number", "not a date", "missing", "another unit", "far out of range"]
+Mask = NDArray[np.bool_]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Difference:
+    """Cells of one column that differ in one way.
+
+    rows: their places, from 0. cells: their texts. expected: the first table's words or range, or "".
+    """
+
+    column: str
+    kind: Kind
+    rows: tuple[int, ...]
+    cells: tuple[str, ...]
+    expected: str = ""
+
+
+def differences(
+    columns: Sequence[Column], cells: Mapping[str, Sequence[str]], table: NDArray[np.float64]
+) -> list[Difference]:
+    """How rows differ from the table that these columns describe, column by column.
+
+    cells: of the rows, by title. table: their features, float64[n, columns], from `of_new_rows`.
+    """
+    names, places = [name for name, _, _ in columns], dict[str, list[int]]()
+    for place, name in enumerate(names):
+        places.setdefault(source_of(name, names), []).append(place)
+    found = []
+    for source, own in places.items():
+        if (title := find_title(source, cells)) is None:  # the rows have the features themselves
+            continue
+        texts, features = cells[title], [(columns[place], table[:, place]) for place in own]
+        judge = _of_words if names[own[0]].startswith(f"{source} = ") else _of_numbers
+        for kind, mask, expected in judge(source, texts, features):
+            if rows := tuple(np.flatnonzero(mask).tolist()):
+                found.append(Difference(source, kind, rows, tuple(texts[row].strip() for row in rows), expected))
+    return found
+
+
+def unused(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[str]:
+    """The titles of which none of these columns is made."""
+    names = [name for name, _, _ in columns]
+    used = {find_title(source_of(name, names), cells) or find_title(name, cells) for name in names}
+    return [title for title in cells if title not in used]
+
+
+Features = Sequence[tuple[Column, NDArray[np.float64]]]  # that are made of one column
+Found = Iterator[tuple[Kind, Mask, str]]
+
+
+def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
+    is_unknown = ~np.any([values == 1 for _, values in features], axis=0)
+    is_missing = _missing_among(texts, is_unknown)
+    words = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
+    yield "unknown word", is_unknown & ~is_missing, words
+    yield "missing", is_missing, ""
+
+
+def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
+    """Of numbers or dates. A missing one is no difference where a feature says so."""
+    measured = [each for each in features if each[0][0] == source or not each[0][0].endswith(" is missing")]
+    if not measured:
+        return
+    (name, low, high), values = measured[0]
+    are_dates = name != source and bool(DATED.fullmatch(name))
+    is_unread = np.all([np.isnan(each) for _, each in measured], axis=0)
+    is_missing = _missing_among(texts, is_unread)
+    yield "not a date" if are_dates else "not a number", is_unread & ~is_missing, ""
+    if len(measured) == len(features):
+        yield "missing", is_missing, ""
+    if are_dates:
+        if name.startswith("days("):
+            first, last = (np.datetime64(round(edge), "D") for edge in (low, high))
+            yield "far out of range", _beyond(values, low, high) > FAR, f"{first} to {last}"
+        return
+    # A long tail reaches far beyond any range, so such a column is judged by its logarithm.
+    (judged, start, end), numbers = measured[-1]
+    is_far = _beyond(numbers, start, end) > FAR
+    if len(measured) == 1:
+        is_far |= _is_too_small(values, low, high)
+        is_other = _in_another_unit(values, is_far, low, high)
+    else:
+        is_far &= values != 0  # its logarithm is far from all others, but it is next to the smallest numbers
+        is_other = np.isfinite(values) & _is_shifted(numbers[values != 0], start, end, judged.startswith("log("))
+    is_other &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_LEAST * np.isfinite(values).sum()
+    expected = f"{_rounded(low)} to {_rounded(high)}"
+    yield "another unit", is_other, expected
+    yield "far out of range", is_far & ~is_other, expected
+
+
+def _missing_among(texts: Sequence[str], mask: Mask) -> Mask:
+    found = np.zeros(len(texts), bool)
+    found[mask] = [texts[row].strip().casefold() in MISSING for row in np.flatnonzero(mask).tolist()]
+    return found
+
+
+def _beyond(values: NDArray[np.float64], low: float, high: float) -> NDArray[np.float64]:
+    """How many widths of the range each number lies outside it; below 0 inside, and NaN for NaN."""
+    with np.errstate(over="ignore"):
+        return np.maximum(low - values, values - high) / (high - low)
+
+
+def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
+    """1.5 among 800 to 2,200 is less than a width from the range, but a small fraction of its lower end."""
+    if low <= 0:
+        return np.zeros(len(values), bool)
+    if low >= high / 5:
+        return values < low * low / high / 1.5
+    return (values > 0) & (values < low * min(low / high, 1 / 20) / 1.5)
+
+
+def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high: float) -> Mask:
+    """All known numbers if the column as a whole lies elsewhere, else none. 0 is the same in most units."""
+    is_known = np.isfinite(values)
+    telling = is_known & (values != 0)
+    some = values[telling]
+    if len(some) < ROWS_LEAST:
+        return np.zeros(len(values), bool)
+    distinct, largest = len(np.unique(some)), np.abs(some).max() / max(abs(low), abs(high))
+    is_other = (
+        is_far[telling].mean() > 0.5
+        or _is_shifted(some, low, high, is_log=False)
+        or any(distinct >= count and largest < part for count, part in TINY)
+        or ((low, high) == (0, 1) and np.sum(some >= 2) >= max(ROWS_LEAST, OTHER_CODES * is_known.sum()))
+    )
+    return is_known & bool(is_other)
+
+
+def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bool) -> bool:
+    """Whether nearly all numbers lie on one side of the range, or more than half of all logarithms."""
+    some = values[np.isfinite(values)]
+    if len(some) < ROWS_LEAST:
+        return False
+    median = np.median(some, keepdims=True)
+    beyond = float(_beyond(median, low, high)[0])
+    if is_log and len(some) >= LOG_ROWS_LEAST and beyond > 1e-6:
+        return True
+    return bool(max(np.mean(some < low), np.mean(some > high)) > MOST and (beyond > CLEARLY or 0 < median[0] < low / 2))
+
+
+def _rounded(number: float) -> str:
+    """With four digits, and as people write it: 12350, not 1.235e+04."""
+    return f"{float(f'{number:.4g}'):.12g}"

@@ -1,0 +1,78 @@
+"""What a model answers, and the words for rows that it cannot judge as it judged those it was trained on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.sources.differences import Difference, Kind
+
+SHOWN = 3  # cells and rows, as examples
+CHARS_MAX = 40  # of a cell
+# What is wrong with a cell, and what comes of it.
+WORDS: dict[Kind, tuple[str, str]] = {
+    "unknown word": ("unknown word", "the model knows {}"),
+    "not a number": ("not a number", "treated as missing"),
+    "not a date": ("not a date", "treated as missing"),
+    "missing": ("missing", "the model has seen few rows without it, or none"),
+    "another unit": ("in another unit?", "the model's usual range is {}"),
+    "far out of range": ("far out of range", "the model's usual range is {}"),
+}
+
+
+class Prediction(tuple[list[str], NDArray[np.float32]]):
+    """The pair (the likeliest class of each sample, probabilities as float32[n, classes]).
+
+    differences: of a table's rows from those that the model was trained on.
+    """
+
+    differences: Sequence[Difference] = ()
+
+    @property
+    def problems(self) -> list[list[str]]:
+        """For each sample, what makes its answer unreliable, such as "ward: unknown word"; mostly []."""
+        found: list[list[str]] = [[] for _ in self[0]]
+        for each in self.differences:
+            for row in each.rows:
+                found[row].append(f"{each.column}: {WORDS[each.kind][0]}")
+        return found
+
+    def report(self) -> list[str]:
+        """Lines that count the problems, by column and kind; [] where there are none."""
+        if not self.differences:
+            return []
+        count = len({row for each in self.differences for row in each.rows})
+        lines = [f"{count:,} of {len(self[0]):,} rows are unlike the training data, so their answers may be wrong:"]
+        for each in self.differences:
+            what, so = WORDS[each.kind]
+            rows = _some([str(row + 1) for row in each.rows[: SHOWN + 1]])
+            cells = f": {_some([repr(cell) for cell in _examples(each)])}" if each.kind != "missing" else ""
+            s = "s" * (len(each.rows) > 1)
+            lines.append(
+                f"  {each.column}: {what} ({len(each.rows):,} row{s}{cells}; row{s} {rows}); {so.format(each.expected)}"
+            )
+        return lines
+
+    def counts(self) -> list[dict[str, Any]]:
+        """The same as plain data."""
+        return [
+            {
+                "column": each.column,
+                "kind": each.kind,
+                "rows": len(each.rows),
+                "examples": _examples(each)[:SHOWN],
+                "expected": each.expected,
+            }
+            for each in self.differences
+        ]
+
+
+def _examples(difference: Difference) -> list[str]:
+    return [cell[:CHARS_MAX] for cell in dict.fromkeys(difference.cells)]
+
+
+def _some(texts: Sequence[str]) -> str:
+    return ", ".join(texts[:SHOWN]) + " ..." * (len(texts) > SHOWN)

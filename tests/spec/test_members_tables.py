@@ -1,0 +1,87 @@
+"""A joiner's table in the form of a swarm that another table began."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from gossip.data.store import Dataset, load_dataset
+from gossip.spec import Experiment
+from gossip.spec.members_data import Own, begin_with, in_form, parcel
+from gossip.training.building import model_of
+from gossip.training.trainer import Trainer
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+
+
+def clinic(path: Path, oldest: int, seed: int, wards: tuple[str, ...] = ("north", "south")) -> Own:
+    rng = np.random.default_rng(seed)
+    ages = rng.uniform(18, oldest, 300)
+    rows = [f"{age:.1f},{rng.normal(70, 8):.1f},{rng.choice(wards)},{'high' if age > 60 else 'low'}" for age in ages]
+    path.write_text("\n".join(["age,pulse,ward,label", *rows]))
+    return Own(data=path)
+
+
+@pytest.fixture
+def swarm(tmp_path: Path) -> Experiment:
+    return begin_with(clinic(tmp_path / "young.csv", 40, 1), ["high"])
+
+
+def joined(swarm: Experiment, own: Own) -> Dataset:
+    return load_dataset(swarm.recipe, str(in_form(own, swarm.recipe).folder))
+
+
+def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp_path: Path) -> None:
+    """Clipped to 40, the ages 41 to 90 are one number, and 3 of 10 rows are answered wrongly."""
+    data, model = joined(swarm, clinic(tmp_path / "all.csv", 90, 2)), model_of(swarm)
+    x, gradient = model.init(1), np.zeros(model.dim, np.float32)
+    for _ in range(400):
+        model.loss_and_grad(x, data.train_images, data.train_labels, gradient)
+        x -= 0.05 * gradient
+    assert model.evaluate(x, data.test_images, data.test_labels).accuracy > 0.92
+
+
+def test_who_loses_nothing_is_told_nothing(swarm: Experiment, tmp_path: Path) -> None:
+    """Not even that its ward, the same in all rows, is left out: the swarm uses it."""
+    assert in_form(clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).odd == ()
+    assert in_form(clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).odd == ()
+
+
+def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -> None:
+    rows = [
+        f"{'old' if n < 8 else '' if n < 11 else 20 + n % 9},{70 + n % 7},{'east' if n < 4 else 'north'},{n % 5},low"
+        for n in range(40)
+    ]
+    (tmp_path / "b.csv").write_text("\n".join(["age,pulse,ward,weight,label", *rows]))
+    assert in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd == (
+        "cells of age that are not a number, treated as missing: 8 (old)",
+        "missing cells, of which the swarm's first table had few or none: 3 (age)",
+        "cells of ward with a word that the swarm does not know, all treated alike: 4 (east)",
+        "columns that the swarm does not use, left out: 1 (weight)",
+    )
+
+
+def test_an_earlier_versions_form_gets_pixels_and_says_what_is_clipped(swarm: Experiment, tmp_path: Path) -> None:
+    form = msgspec.structs.replace(swarm.recipe, format="own")
+    own = clinic(tmp_path / "all.csv", 90, 2)
+    joined(swarm, own)  # the cache must not confuse the two
+    prepared = in_form(own, form)
+    assert load_dataset(form, str(prepared.folder)).train_images.dtype == np.uint8
+    assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18.")
+
+
+def test_shared_features_arrive_whole_and_wild_ones_are_dropped(swarm: Experiment, tmp_path: Path) -> None:
+    """Unlike a pixel, a peer's float can be NaN, which would end the run of whoever trains on it."""
+    own, theirs = load_dataset(swarm.recipe, swarm.node.data_dir), joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
+    trainer = Trainer(swarm.train, 1, model_of(swarm), own, np.arange(len(own.train_labels)), order_seed=1)
+    content, count = parcel(theirs, 0.1)
+    for each in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
+        trainer.take_shared(each)
+    taken = trainer._dataset.train_images[len(own.train_labels) :]
+    assert len(taken) == count and {row.tobytes() for row in taken} <= {row.tobytes() for row in theirs.train_images}
