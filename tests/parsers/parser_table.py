@@ -330,6 +330,12 @@ def tables_of_numbers() -> list[bytes]:
     ]
 
 
+def tables_of_any_name() -> list[bytes]:
+    rows = "".join(f"{n * 7 % 30}.5, {'xyz'[n % 3]}, {'ab'[n % 2]}\n" for n in range(30))
+    arff = "% made up\n@relation r\n@attribute 'a b' real\n@attribute w {x,y,z}\n@attribute class {a,b}\n@data\n"
+    return [f"|a comment\n{rows}".encode(), (arff + rows).encode(), gzip.compress(rows.encode(), mtime=0)]
+
+
 def tables_in_json() -> list[bytes]:
     records = [{"label": "ab"[n % 2], "x": n * 1.5, "y": None if n % 5 else n} for n in range(20)]
     columns = {"label": [n % 2 for n in range(20)], "x": [n / 3 for n in range(20)]}
@@ -501,6 +507,7 @@ PARSERS = {
     "event": Parser(given(*EVENTS.splitlines()), text(parse_event), GossipError),
     "events.jsonl": Parser(given(EVENTS), file("events.jsonl", run_history), GossipError),
     "table of numbers": Parser(tables_of_numbers, file("numbers.csv", pixels), DataError),
+    "table of any name": Parser(tables_of_any_name, file("table.data", pixels), DataError),
     "table in JSON": Parser(tables_in_json, file("rows.json", pixels), DataError),
     "table of names": Parser(
         given("file,class,fold\n" + NAMES, json.dumps(RECORDS), json.dumps(COCO)), table_of_names, DataError
