@@ -353,7 +353,8 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
     """Evaluate a model on held-out samples.
 
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
-    The model can be that of a run, or any model file: the file describes its own layers.
+    The model can be that of a run, or any model file: the file describes its own layers. A model of a table can
+    also be evaluated on all rows of another one: --data-dir test.csv.
     """
     from gossip.commands.evaluate import evaluate_run
 

@@ -14,10 +14,12 @@ from rich.text import Text
 
 from gossip.commands.predict_many import write_csv
 from gossip.data.recipes import find_recipe
+from gossip.data.sources.recognising import is_table
 from gossip.data.store import Dataset, load_dataset
 from gossip.errors import SpecError, cause
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
+from gossip.runs.labelled_table import held_out_table
 from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.spec.members_data import Own, in_form
@@ -65,7 +67,12 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         )
     if recipe.is_own and data_dir:  # anybody's data, of a swarm whose members each have their own
         data_dir = str(in_form(Own(data=Path(data_dir)), recipe).folder)
-    dataset = load_dataset(recipe, data_dir or trained.data_dir, parts=("test",))
+    if data_dir and is_table(table := Path(data_dir).expanduser()):
+        dataset, odd = held_out_table(table, trained, recipe)
+        for line in (f"all rows of {table.name} count, also any that the model was trained on", *odd):
+            print(printable(line))
+    else:
+        dataset = load_dataset(recipe, data_dir or trained.data_dir, parts=("test",))
     classes = trained.classes
     places = np.array([classes.index(each) for each in recipe.classes], np.uint16)  # by name, whatever their order
     labels = places[dataset.test_labels] if recipe.classes != classes else dataset.test_labels

@@ -21,6 +21,7 @@ from gossip.models.portable import pack
 from gossip.runs import RunFolder
 from gossip.runs.trained_model import open_model
 from gossip.spec import load, recipe_to_toml
+from gossip.spec.own_data import experiment_for
 
 RECIPE = find_recipe("glyphs")
 DIGIT = Path(__file__).parents[2] / "docs" / "digit.png"
@@ -148,3 +149,17 @@ def test_the_surest_mistakes_are_shown(run: RunFolder, tmp_path: Path) -> None:
         assert "expected a name that ends in .png or .csv" in str(
             gossip("eval", run.path, "--mistakes", name).exception
         )
+
+
+def test_a_model_of_a_table_is_evaluated_on_another_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not on the held-out rows of its own, whose accuracy would be taken for that of the file."""
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    (tmp_path / "t.data").write_text("".join(f"{n * 7 % 50}, {n % 3}.5, {'<>'[n % 2]}5K\n" for n in range(50)))
+    (tmp_path / "t.test").write_text("|a comment\n" + "3, 1.5, >5K.\n" * 7 + "9, 0.5, <5K.\n" * 5 + "9, 0.5, 5K.\n")
+    experiment = experiment_for(tmp_path / "t.data")
+    run = RunFolder.create(experiment, tmp_path / "run")
+    model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
+    run.save_model(model, model.init(4), experiment)
+    judged = result("eval", run.path, "--data-dir", tmp_path / "t.test")
+    assert judged["classes"] == ["<5K", ">5K"] and [*map(sum, judged["confusion"])] == [5, 7]
+    assert "does not know, left out: 1 (5K.)" in gossip("eval", run.path, "--data-dir", tmp_path / "t.test").output

@@ -112,3 +112,9 @@ def test_a_table_of_pictures_of_any_name(tmp_path: Path) -> None:
         Image.new("L", (4, 4)).save(tmp_path / f"{number}.png")
     (tmp_path / "labels.lst").write_text("".join(f"{number}.png {'ab'[number % 2]}\n" for number in range(12)))
     assert open_source(tmp_path).classes == open_source(tmp_path / "labels.lst").classes == ("a", "b")
+
+
+def test_one_endless_row_is_named(tmp_path: Path) -> None:
+    (tmp_path / "t.data").write_bytes(text() + b"z," * 4000)
+    with pytest.raises(DataError, match="row 31 has 4,000 cells, the others 3 at most"):
+        open_source(tmp_path / "t.data")

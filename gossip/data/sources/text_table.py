@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import heapq
 import io
 import re
 from collections import Counter
@@ -29,6 +30,7 @@ OLD_ENCODING = "cp1252"  # Excel's on Windows in Western Europe and America; eve
 AROUND = " \t\u00a0\ufeff"  # cells
 COUNTED_LEAST = 8  # columns that are called 0, 1, 2 ...: fewer may be the first row of numbers
 KNOWN_MAX = 50_000  # different cells that are kept once
+OVERLONG = 1_000  # times the cells of any other row: all would be filled up to it, and each column takes time
 UNPACKED_MAX = 1 << 30  # bytes of a compressed table
 RECURRING = 0.8  # of a first row's cells occur again in their columns, where it is a row like the others
 COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # above a table; C4.5's begin with |, as in UCI's adult.test
@@ -56,6 +58,11 @@ def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
     if not width:
         raise DataError(f"{name}: an empty table")
     refuse_blanks(len(rows), width, sum(widths), name)
+    if len(rows) > 1 and width > OVERLONG * (usual := heapq.nlargest(2, widths)[1]):
+        raise DataError(
+            f"{name}: row {widths.index(width) + 1} has {width:,} cells, the others {usual:,} at most; expected the "
+            "same columns in all rows"
+        )
     return [row if len(row) == width else row[:width] + [""] * (width - len(row)) for row in rows]
 
 

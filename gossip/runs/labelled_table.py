@@ -1,0 +1,41 @@
+"""Reads a table with labels that a model has not seen, such as adult.test, as samples to evaluate it on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from gossip.data.class_names import same_class
+from gossip.data.recipes import Recipe
+from gossip.data.sources.opening import open_source
+from gossip.data.store import Dataset
+from gossip.errors import DataError
+from gossip.runs.table_columns import columns_here
+from gossip.runs.trained_model import TrainedModel
+from gossip.spec.members_tables import rows_in_form
+
+
+def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[Dataset, list[str]]:
+    """(all rows as held-out samples, labelled by the recipe's classes; what is odd in them, a line each).
+
+    recipe: of the table that the model was trained on. Raises DataError.
+    """
+    source = open_source(path, columns_here(recipe, trained.data_dir)[1], recipe.classes)
+    if not source.columns or not trained.columns:
+        raise DataError(f"{path}: only a model of a table of numbers and words can be evaluated on one; give a folder")
+    names = {label: same_class(label, recipe.classes) for label in source.classes}
+    kept = [number for number, item in enumerate(source.items) if names[item.label]]
+    if not kept:
+        raise DataError(
+            f"{path}: has the classes {', '.join(source.classes[:20])}; expected {', '.join(recipe.classes[:20])}"
+        )
+    others = (item.label for item in source.items if not names[item.label])
+    source.odd.add("rows of classes that the model does not know, left out", *others)
+    kind = "float-own" if recipe.dtype == "float32" else "own"
+    rows = rows_in_form(source, kept, replace(recipe, format=kind, files=(), columns=trained.columns), path.name)
+    items, numbers = [source.items[number] for number in kept], {name: n for n, name in enumerate(recipe.classes)}
+    labels = np.array([numbers[names[item.label]] for item in items], np.uint16)
+    dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))
+    return dataset, source.odd.lines()
