@@ -125,6 +125,7 @@ class Engine:
                     ev.SetPeriod, ev.SetBatch,
                     ev.PickBlocks, ev.Respond, ev.Apply, ev.GiveUp, ev.Forget, ev.ReadFragment, ev.LoadFragment,
                     ev.CompareDonors, ev.TakeFragments, ev.DropFragments, ev.Evaluate,
+                    ev.TakeSnapshot, ev.RetainClasses,
                     ev.TakeShared, ev.ShowWork, ev.RevertToCommon,
                 ),
                 on_trainer,

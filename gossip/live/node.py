@@ -237,6 +237,9 @@ class _TrainingNode:
         self.trainer.health.on_event(name, fields)
         if name == "status" and (counts := self.loop.engine.node.scores.by_class()):
             self.trainer.batches.on_swarm_classes({label: samples for label, (_, samples) in counts.items()})
+        if name == "classes_absent":
+            classes = self.entry.experiment.recipe.classes
+            fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.monotonic())
             fields = fields | _line_bytes(self.ledger) | {"queue_s": round(queue_s, 3)}

@@ -105,6 +105,22 @@ class Deep(Protocol):
 
 
 @runtime_checkable
+class Classifying(Protocol):
+    """A model that may add a bias to the logit of each class."""
+
+    @property
+    def output_biases(self) -> Slot | None:
+        """Where these are in the vector; None if the last layer has none."""
+
+    @property
+    def smoothing(self) -> float:
+        """Of the labels."""
+
+    def logits(self, x: NDArray[np.float32], images: NDArray[np.uint8]) -> NDArray[np.float32]:
+        """The outputs before softmax: float32[n, classes]."""
+
+
+@runtime_checkable
 class Diagnosing(Protocol):
     """A model that can tell why its loss is not finite."""
 

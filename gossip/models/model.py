@@ -144,6 +144,13 @@ class Model:
         return [slot for slot in matrices[:-1] if slot.start in learnt]
 
     @property
+    def output_biases(self) -> Slot | None:
+        """The biases that are added to the logits, one for each class; None if the last layer with weights has none."""
+        place, layer = [(place, layer) for place, layer in enumerate(self.layers) if layer.weights][-1]
+        slot = self.layout.get(f"{place}.{layer.kind}.bias")
+        return slot if slot is not None and slot.shape == (self.classes,) else None
+
+    @property
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
         """Of each batch normalisation, where the vector has its running means, and their variances."""
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}

@@ -38,6 +38,7 @@ from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.reporting import Reports
 from gossip.protocol.resume_state import ResumeState
+from gossip.protocol.run_state.absent_classes import AbsentClasses
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
 from gossip.protocol.run_state.progress import RunProgress
@@ -95,6 +96,7 @@ class Node:
         self.commands = Commands(self.membership)
         self.saving = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
+        self.absent = AbsentClasses(self.membership, self.scores)
         self._has_unknown_classes = settings.holds_out_own  # until our first evaluation tells the others
         self.work = ShownWork(settings.incarnation)
         self.vouching = Vouching(settings.told_name)
@@ -366,6 +368,8 @@ class Node:
         effects = self.life.on_steps_done(event, now)
         if self.phase != Phase.TRAINING:
             return effects
+        if self.settings.holds_out_own:
+            effects += self.absent.on_steps(now)
         if self._has_unknown_classes:  # at once: if we crash, the others must know what their result lacks
             self._has_unknown_classes = False
             effects.append(ev.Evaluate(full=False))

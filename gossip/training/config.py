@@ -252,3 +252,28 @@ class RangeTestConfig:
 HEALTH_DEFAULTS = HealthConfig()
 AUDIT_DEFAULTS = AuditConfig()
 RANGE_TEST_DEFAULTS = RangeTestConfig()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetentionConfig:
+    """How `Retention` keeps the classes of departed members. `analysis/bench/departure.py --set` tries others."""
+
+    # Factor of the distance from the anchor in the gradient. Higher: the other classes learn less after the departure.
+    # Lower: the absent class is lost after an early departure, when the features still change much.
+    pull: float = 0.05
+    # Bounds of the mean probability that our own samples are to give an absent class, and all of them together. After
+    # an early departure it was near chance. Higher: more of our samples are taken for it. Lower: fewer of its own are.
+    probability_min: float = 0.002
+    probability_max: float = 0.2
+    probability_sum_max: float = 0.4
+    # The gradient of its bias where that probability is off by 100 %. Higher: the bias follows single batches. Lower: a
+    # short run ends before it is right.
+    bias_gain: float = 0.05
+    check_every_steps: int = 8  # a check costs a third of a step
+    # The moving average of which snapshots are taken. A higher weight: it varies more with the last partner. Lower: it
+    # lacks what was learnt last.
+    average_every_steps: int = 4
+    average_weight: float = 0.1
+
+
+RETENTION = RetentionConfig()

@@ -27,7 +27,7 @@ from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
-from gossip.training.interface import AnyTrainer, TrainerState
+from gossip.training.interface import AnyTrainer, Retaining, TrainerState
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
 # its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
@@ -107,6 +107,9 @@ class EffectStages:
             ev.ShowWork: self._show_work,
             ev.SaveCheckpoint: self._save_checkpoint,
         }
+        if isinstance(trainer, Retaining):
+            self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
+            self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         """The stages of an effect, in order. Each is called with what the one before returned, the first with None."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from numpy.typing import NDArray
 
@@ -107,6 +107,15 @@ class AnyTrainer(Protocol):
 
     def state_in_place(self) -> TrainerState:
         """The same without copying: later steps and exchanges change the arrays, block by block."""
+
+
+@runtime_checkable
+class Retaining(Protocol):
+    """A trainer that can keep the classes of departed members. A user's own loop cannot: its loss is its own."""
+
+    def take_snapshot(self) -> None: ...
+
+    def retain(self, labels: tuple[int, ...]) -> None: ...
 
 
 def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:

@@ -49,6 +49,7 @@ from gossip.training.class_weights import evened
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
 from gossip.training.optimizer import Optimizer
+from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
 
 PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP
@@ -125,6 +126,8 @@ class Trainer:
         self._ramp_from = self._ramp_steps = 0
         self._order_seed, self._shard_number = order_seed, shard_number
         self._log = WorkLog()
+        self.retention = Retention(model)
+        self._absent: tuple[int, ...] = ()  # classes whose members have gone
         self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
         self.rate_scale = 1.0  # factor on it, with `train.scaling = "members"`
         self._spec = spec
@@ -171,6 +174,8 @@ class Trainer:
         if self.replica.frozen.any and knows_start(self.model):
             self.replica.frozen.copy(self.model.init(self._seed), self.x, self.replica.mixer.ref)
         self.replica.end_loading(is_whole=True)
+        if ramp_steps:  # the model is the swarm's, not the one of our snapshots
+            self.retention.start_over(self.x)
         self.policy.on_new_state()
         if ramp_steps:
             self._ramp_from, self._ramp_steps = self.steps, ramp_steps
@@ -246,6 +251,7 @@ class Trainer:
         else:
             self._on_divergence(images, labels)
         self._log.on_step(loss, self.batch)
+        self.retention.on_step(self.replica.mixer.ref, self.gradient)
         self.steps += 1
         self.samples += self.batch
         self.policy.on_steps(self.steps, labels_differ=not self.are_data_alike)
@@ -259,9 +265,24 @@ class Trainer:
             if not self._spare.size:
                 self._spare = np.empty_like(self.x)
             point = np.subtract(self.x, drift.held, out=self._spare)
-        if self.policy.is_non_iid and self._renormalising is not None:
-            return self._renormalising.loss_and_grad_renormalised(point, images, labels, self.gradient)
-        return self.model.loss_and_grad(point, images, labels, self.gradient)
+        compute = self.model.loss_and_grad
+        if (self.policy.is_non_iid or self.retention.labels.size) and self._renormalising is not None:
+            compute = self._renormalising.loss_and_grad_renormalised
+        return self.retention.loss_and_grad(compute, point, images, labels, self.gradient)
+
+    def take_snapshot(self) -> None:
+        """Of each block as it was after its last exchange: our steps since then favour our own classes."""
+        self.retention.take_snapshot(self.replica.mixer.ref)
+
+    def retain(self, labels: tuple[int, ...]) -> None:
+        """Keep what the model knows of these classes, but for those of which we have samples, shared ones included."""
+        self._absent = labels
+        classes = self.model.classes if isinstance(self.model, Layered) else 0
+        absent = np.setdiff1d([label for label in labels if label < classes], self._dataset.train_labels)
+        if self.retention.retain(absent.tolist(), self.x):
+            if (momentum := self.optimizer.momentum) is not None:
+                momentum[:] = 0.0
+            self.policy.on_new_state()
 
     def _update(self, rate: float) -> None:
         """The optimizer's step, of which drift correction holds back a share."""
@@ -377,6 +398,7 @@ class Trainer:
             self.batches.take(self._dataset, len(labels))
             rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm
             self._shared.add(images, labels, rows if self._spec.class_weights == "none" else evened(rows, labels))
+            self.retain(self._absent)
             if self._dataset.is_own and not self._dataset.is_given and (fair := self._shared.fair()):
                 self._judge_by(fair)
 

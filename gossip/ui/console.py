@@ -366,6 +366,11 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"the common model has stopped improving: the learning rate comes down, and the run ends in "
         f"{e.get('left_s', 0.0):.0f} s"
     ),
+    "classes_absent": lambda e: (
+        f"no member with {some_of(e['classes'])} is here any more: training goes on, and preserves what it can of that"
+        if e.get("classes")
+        else "every class that had left is back"
+    ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
     "donor_doubted": lambda e: f"the model is less accurate than members say: asking others than {_peer(e)}",

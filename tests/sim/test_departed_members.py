@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from own_data_swarm import HELD_OUT, OwnDataSwarm
+from collections.abc import Callable
+
+import pytest
+from own_data_swarm import CLASSES, HELD_OUT, OwnDataSwarm
 
 from gossip.history import accuracy_note
+from gossip.spec.members_data import parcel
 
 
 def three_members(seed: int = 1, time_s: float = 30.0) -> OwnDataSwarm:
@@ -46,3 +50,60 @@ def test_nothing_is_missing_where_all_stay() -> None:
     swarm.run_to_the_end()
     for name in "abcd":
         assert swarm.result(name)["looked_at"] == 6 * HELD_OUT and not accuracy_note(swarm.result(name))
+        assert not swarm.nodes[name].said("classes_absent")
+
+
+@pytest.mark.parametrize(
+    "depart",
+    [
+        OwnDataSwarm.stop,
+        pytest.param(OwnDataSwarm.kill, marks=pytest.mark.slow),
+        pytest.param(lambda swarm, name: swarm.pause(name, 1e4), marks=pytest.mark.slow, id="freeze"),
+    ],
+)
+def test_the_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwarm, str], None]) -> None:
+    """One that freezes is missed seconds late, when the model has already forgotten its class."""
+    swarm = three_members(time_s=20.0)
+    swarm.run(6.0)
+    depart(swarm, "c")
+    swarm.run(40.0)
+    for name in "ab":
+        assert swarm.nodes[name].said("classes_absent") == [{"labels": [CLASSES.index("fox")]}]
+        assert swarm.recognised(name, "fox") > 0.85
+        assert min(swarm.recognised(name, label) for label in ("cat", "dog", "owl")) > 0.9
+
+
+@pytest.mark.slow
+def test_a_newcomer_keeps_the_class_too_and_its_own_is_learnt() -> None:
+    swarm = OwnDataSwarm(time_s=24.0)
+    for name, label in zip("abc", ("cat", "dog", "fox"), strict=True):
+        swarm.bring(name, label)
+    swarm.run(6.0)
+    swarm.stop("c")
+    swarm.run(3.0)
+    swarm.bring("d", "owl")
+    swarm.run_to_the_end()
+    assert min(swarm.recognised("d", label) for label in ("cat", "dog", "fox", "owl")) > 0.8
+
+
+@pytest.mark.slow
+def test_training_is_free_again_once_somebody_brings_the_class() -> None:
+    swarm = three_members()
+    swarm.run(3.0)
+    swarm.stop("c")
+    swarm.run(1.0)
+    assert swarm.trainers["a"].retention.labels.size
+    swarm.bring("d", "fox")
+    swarm.run(3.0)
+    assert not any(swarm.trainers[name].retention.labels.size for name in "abd")
+    assert swarm.nodes["a"].said("classes_absent")[-1] == {"labels": []}
+
+
+def test_a_class_of_which_samples_were_shared_is_trained_on_instead() -> None:
+    """Out of the softmax, its samples would have a huge loss."""
+    swarm = OwnDataSwarm()
+    swarm.bring("a", "cat")
+    trainer, fox, owl = swarm.trainers["a"], CLASSES.index("fox"), CLASSES.index("owl")
+    trainer.retain((fox, owl))
+    trainer.take_shared(parcel(swarm.samples(["fox"], 1), 0.1)[0])
+    assert trainer.retention.labels.tolist() == [owl]

@@ -414,6 +414,18 @@ class TakeShared:
 
 
 @dataclass(frozen=True, slots=True)
+class TakeSnapshot:
+    """Copy our model. Every class was still trained on when the previous copy was made."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetainClasses:
+    """Keep what the model knows of these classes, whose members have gone; () if there are no such classes any more."""
+
+    labels: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ShowWork:
     """Encode what `peer`, who audits us, is shown of our work. Answered by WorkReady."""
 
@@ -455,5 +467,6 @@ Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
     | SetLearningRate | SetRateScale | SetNonIid | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
+    | TakeSnapshot | RetainClasses
     | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon
 )  # fmt: skip

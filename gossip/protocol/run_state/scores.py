@@ -64,7 +64,7 @@ class Scores:
 
     def by_class(self) -> Counts:
         """The latest counts of the members that are here, or that stayed to the end: each is of its own copy."""
-        told = (each.rows for member, each in self._others() if member.is_alive or each.last)
+        told = (each.rows for member, each in self.others() if member.is_alive or each.last)
         return _summed([self._own, *(rows.values() for rows in told)])
 
     def accuracy(self) -> float | None:
@@ -75,19 +75,26 @@ class Scores:
 
     def final(self) -> Counts:
         """The counts of the common model. Empty unless this node has tested it too."""
-        return _summed([self._own, *(each.last.values() for _, each in self._others())]) if self._is_last else {}
+        return _summed([self._own, *(each.last.values() for _, each in self.others())]) if self._is_last else {}
 
     def missing(self) -> Counts:
         """The latest counts of other members' samples that are not in `final`: they left, crashed or were too late."""
         rows = [
             [row for label, row in told.rows.items() if not (self._is_last and label in told.last)]
-            for _, told in self._others()
+            for _, told in self.others()
         ]
         return _summed([*rows, *self._unheard().values()])
 
+    def own_classes(self) -> dict[int, None]:
+        return dict.fromkeys(label for label, _, _ in self._own)
+
+    def others_classes(self) -> list[int]:
+        """The classes of which other members have held out samples, now or earlier."""
+        return list(_summed([*(told.rows.values() for _, told in self.others()), *self._unheard().values()]))
+
     def notes(self) -> dict[str, list[Score]]:
         """What others have told, as plain JSON: after a restart there may be nobody who remembers those that left."""
-        told = self._unheard() | {member.key: list(each.rows.values()) for member, each in self._others()}
+        told = self._unheard() | {member.key: list(each.rows.values()) for member, each in self.others()}
         return {key.hex(): rows for key, rows in told.items()}
 
     def restore(self, notes: Mapping[str, Sequence[Sequence[int]]]) -> None:
@@ -97,7 +104,8 @@ class Scores:
             for key, rows in notes.items()
         }
 
-    def _others(self) -> Iterator[tuple[Member, ToldScores]]:
+    def others(self) -> Iterator[tuple[Member, ToldScores]]:
+        """Members that have told counts, here or gone."""
         members, banned = self._membership.members, self._membership.banned
         return ((members[key], told) for key, told in members.scorers.items() if key not in banned)
 

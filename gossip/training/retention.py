@@ -1,0 +1,133 @@
+"""Keeps what a departed member has taught the model, without any of its samples.
+
+Training without a class makes a model forget it within tens of steps. So the model is set back to the anchor, a
+snapshot from when the class was still trained on. From there on each way of forgetting has its remedy:
+
+    the loss pushes the class's logit down    the class is taken out of the softmax while the gradient is computed
+    the features that it rests on drift       a proximal term pulls all parameters towards the anchor
+    the other classes' logits outgrow it      its bias is adjusted so that our own samples give it the same mean
+                                              probability as before the departure
+
+`python analysis/bench/departure.py` measures what this keeps, and what it costs the other classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.kernels.optimizer import STATISTIC
+from gossip.models.interface import Classifying, FlatModel, segments_of
+from gossip.training.config import RETENTION, RetentionConfig
+
+Vector = NDArray[np.float32]
+MASK = np.float32(30.0)  # lowers a logit so far that its probability is 0 in float32 sums
+
+
+class Snapshot(NamedTuple):
+    x: Vector
+    probabilities: Vector  # float32[classes]: the mean on our own samples, valid for classes that we do not have
+
+    def copy(self) -> Snapshot:
+        return Snapshot(self.x.copy(), self.probabilities.copy())
+
+
+class Retention:
+    """The classes that one trainer retains, and up to four copies of its model."""
+
+    def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION) -> None:
+        self._model, self.config = model, config
+        biases = model.output_biases if isinstance(model, Classifying) else None
+        self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
+        self.labels = np.zeros(0, np.int64)  # of the retained classes
+        self._average: Snapshot | None = None
+        self._latest: Snapshot | None = None
+        self._confirmed: Snapshot | None = None
+        self._anchor: Snapshot | None = None  # without probabilities where there was no snapshot
+        self._bias_gradient = np.zeros(0, np.float32)  # for each of `labels`, as of the last check
+        self._steps = 0
+
+    def take_snapshot(self, x: Vector) -> None:
+        """Copy the average of x. This confirms the previous snapshot: every class was trained on when it was taken."""
+        if self._average is None:
+            self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
+        self._confirmed, self._latest = self._latest, self._average.copy()
+
+    def on_step(self, x: Vector, gradient: Vector) -> None:
+        """Updates the moving average: with non-IID data, each exchange moves x towards other classes."""
+        self._steps += 1
+        if self._average is None or self._steps % self.config.average_every_steps:
+            return
+        weight, (mean, probabilities) = np.float32(self.config.average_weight), self._average
+        mean += weight * (x - mean)
+        if self._biases.size and isinstance(self._model, Classifying):
+            # The gradient of a class's bias is its mean probability less its mean target.
+            found = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
+            found[self.labels] = probabilities[self.labels]
+            probabilities += weight * (found - probabilities)
+
+    def retain(self, labels: Sequence[int], x: Vector) -> bool:
+        """From now on these classes are absent; none ends the retention. Returns whether x was set back to a snapshot.
+
+        Without a snapshot, as on a newcomer, x as it is becomes the anchor.
+        """
+        is_new = not np.isin(labels, self.labels).all()
+        snapshot = self._confirmed or self._latest
+        self.labels, self._bias_gradient = np.array(labels, np.int64), np.zeros(len(labels), np.float32)
+        if not labels:
+            self._anchor = None
+        elif is_new and snapshot is None:
+            self.start_over(x)
+        elif is_new and snapshot is not None:
+            self._anchor = self._latest = snapshot  # a later one may be from after the departure
+            self._average = snapshot.copy()
+            np.copyto(x, snapshot.x)
+            return True
+        return False
+
+    def start_over(self, x: Vector) -> None:
+        """The model has been replaced by x, which also becomes the anchor."""
+        self._confirmed = self._latest = self._average = None
+        self._anchor = Snapshot(x.copy(), np.zeros(0, np.float32)) if self.labels.size else None
+
+    def loss_and_grad(
+        self,
+        compute: Callable[[Vector, NDArray[np.uint8], NDArray[np.uint16], Vector], float],
+        x: Vector,
+        images: NDArray[np.uint8],
+        labels: NDArray[np.uint16],
+        gradient: Vector,
+    ) -> float:
+        """Calls `compute`, a model's `loss_and_grad`, with the remedies. The loss lacks the proximal term."""
+        if self._anchor is None:
+            return compute(x, images, labels, gradient)
+        places = self._biases[self.labels] if self._biases.size else self._biases
+        biases = x[places]
+        x[places] -= MASK
+        loss = compute(x, images, labels, gradient)
+        x[places] = biases
+        for start, end, kind in segments_of(self._model).tolist():
+            away = x[start:end] - self._anchor.x[start:end]
+            if kind == STATISTIC:  # those of our batches lack the class
+                gradient[start:end] = away
+            else:
+                gradient[start:end] += np.float32(self.config.pull) * away
+        if places.size:
+            if self._steps % self.config.check_every_steps == 0:
+                self._bias_gradient = self._calibration(x, images, self._anchor.probabilities)
+            gradient[places] = self._bias_gradient
+        return loss
+
+    def _calibration(self, x: Vector, images: NDArray[np.uint8], before: Vector) -> Vector:
+        """The gradient that leads the retained classes' biases to the mean probabilities `before`, if there are any."""
+        assert isinstance(self._model, Classifying)
+        config, logits = self.config, self._model.logits(x, images)
+        powers = np.exp(logits - logits.max(1, keepdims=True))
+        found = (powers / powers.sum(1, keepdims=True))[:, self.labels].mean(0)
+        most = min(config.probability_max, config.probability_sum_max / len(self.labels))
+        wanted = np.clip(before[self.labels], config.probability_min, most) if before.size else np.minimum(found, most)
+        error = (found - wanted) / np.maximum(wanted, config.probability_min)
+        return np.asarray(np.minimum(config.bias_gain * error, 1.0), np.float32)
