@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
-from gossip.data.sources.features import source_of
+from gossip.data.sources.features import DATED, source_of
 from gossip.data.sources.scaling import Column, share_of
 from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
@@ -146,6 +146,10 @@ def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[
     if any(columns[place][0] == f"{title} is missing" and row[place] for place in places):
         return "missing"
     name, low, high = columns[places[0]]
+    if name != title and (dated := DATED.fullmatch(name)):
+        share = min(max(share_of(float(row[places[0]]) / white), -FAR), FAR)
+        value = low + share * (high - low)
+        return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
     if name != title:  # a column of words has a number for each of them
         words = [columns[place][0].removeprefix(f"{title} = ") for place in places if row[place] > white / 2]
         return "another word" if not words else "missing" if words[0] == "nothing" else words[0]

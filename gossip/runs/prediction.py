@@ -26,10 +26,12 @@ WORDS: dict[Kind, tuple[str, str]] = {
 class Prediction(tuple[list[str], NDArray[np.float32]]):
     """The pair (the likeliest class of each sample, probabilities as float32[n, classes]).
 
-    differences: of a table's rows from those that the model was trained on.
+    differences: of a table's rows from those that the model was trained on. is_of_members: whether members
+    trained it on tables of their own, of which only the first one's ranges are known.
     """
 
     differences: Sequence[Difference] = ()
+    is_of_members = False
 
     @property
     def problems(self) -> list[list[str]]:
@@ -54,6 +56,8 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
             lines.append(
                 f"  {each.column}: {what} ({len(each.rows):,} row{s}{cells}; row{s} {rows}); {so.format(each.expected)}"
             )
+        if self.is_of_members and any(each.kind in ("another unit", "far out of range") for each in self.differences):
+            lines.append("  the ranges are the first member's; the answers hold if other members had such numbers")
         return lines
 
     def counts(self) -> list[dict[str, Any]]:

@@ -100,7 +100,7 @@ class TrainedModel:
         powers = np.exp(logits - logits.max(axis=1, keepdims=True))
         probabilities = (powers / powers.sum(axis=1, keepdims=True)).astype(np.float32)
         answer = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
-        answer.differences = differences
+        answer.differences, answer.is_of_members = differences, self.recipe is not None and self.recipe.is_own
         if warn and differences:
             warnings.warn("\n".join(answer.report()), DataWarning, stacklevel=2)
         return answer
@@ -132,7 +132,9 @@ class TrainedModel:
 
     def evaluate(self, images: Images, labels: Sequence[int] | NDArray[np.integer]) -> Evaluation:
         """Loss, accuracy, predictions. images: as for `predict`. labels: indices into `classes`. Raises DataError."""
-        (batch, _), numbers = self._as_batch(images), np.asarray(labels)
+        (batch, differences), numbers = self._as_batch(images), np.asarray(labels)
+        if differences:
+            self.predict(images)  # warns
         if numbers.shape != (len(batch),) or not ((numbers >= 0) & (numbers < len(self.classes))).all():
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
+from gossip.data.arriving import ArrivingData
+from gossip.data.augmentation import Augmentation
+from gossip.data.chunks import MANIFEST, chunk_name, parse_manifest
+from gossip.data.sources.preparing import DEFAULTS, plan, prepare
+from gossip.data.sources.source import Item, Pixels, Source
+from gossip.data.store import load_dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
+from gossip.training.batches import Batches
 
 
 def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
@@ -26,3 +35,17 @@ def test_a_feature_of_one_is_a_white_pixel() -> None:
     loss = model.loss_and_grad(x, pixels, labels, of_pixels)
     assert model.loss_and_grad(x, pixels / np.float32(255), labels, of_features) == pytest.approx(loss, rel=1e-5)
     assert of_features == pytest.approx(of_pixels, abs=1e-5)
+
+
+def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
+    """As an encoder's output does. Mirrored, they are moved as whole numbers, not as bytes."""
+    features = np.random.default_rng(3).normal(0, 3, (40, 1, 384, 1)).astype(np.float32)
+    source = Source([Item(str(n), "ab"[n % 2]) for n in range(40)], Pixels(features), dtype="float32")
+    recipe = prepare(plan(source, DEFAULTS), tmp_path, "encoded")
+    dataset = load_dataset(recipe, str(tmp_path))
+    batches = Batches(dataset, np.arange(32), 32, 1, Augmentation(True, 0))
+    seen, known = {row.tobytes() for row in batches.next(32, 0)[0]}, {row.tobytes() for row in features}
+    assert seen & known and seen - known and seen - known <= {row[:, ::-1].tobytes() for row in features}
+    arriving = ArrivingData(parse_manifest((tmp_path / MANIFEST).read_bytes(), ""), recipe.mean, 1e9)
+    arriving.put(0, 0, (tmp_path / chunk_name(0)).read_bytes())
+    assert (arriving.train_images[0] == dataset.train_images[0]).all()

@@ -7,10 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gossip.data.sources.scaling import scaled
 from gossip.data.store import load_dataset
 from gossip.models.layout import layout_of, named_parameters
 from gossip.models.portable import PortableModel
-from gossip.runs.mistakes import Examination, examine
+from gossip.runs.mistakes import Examination, _value, examine
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import experiment_for
 
@@ -48,3 +49,9 @@ def test_the_row_with_the_wrong_label_is_found(table: Path) -> None:
     [mistake] = found.mistakes
     assert mistake.title == "t.csv row 95" and mistake.values == {"age": "40"}
     assert (mistake.label, mistake.answer) == (1, 0) and 0.5 < mistake.probability < 1
+
+
+def test_dates_and_numbers_beyond_the_range_are_told_as_they_were() -> None:
+    columns = [("days(seen - 1970-01-01)", 20_000.0, 20_100.0), ("age", 18.0, 40.0)]
+    row = scaled(np.array([[20_089.0, 87.5]]), columns).ravel()
+    assert [_value("seen", columns, row, [0]), _value("age", columns, row, [1])] == ["about 2025-01-01", "87.5"]
