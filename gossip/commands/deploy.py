@@ -333,6 +333,8 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
     from gossip.deploy.ssh.status_table import refuse_failures
     from gossip.history import accuracy_note
     from gossip.observe import strict_json
+    from gossip.runs.class_report import class_lines, score_to_rank
+    from gossip.ui.streams import printable
 
     operations = _open(_state(name))
     outcome = operations.collect(folder, checkpoints)
@@ -341,7 +343,9 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
     results = {node: result_of(folder / node) for node in accuracies}
     # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
     best = max(
-        results, key=lambda node: (results[node].get("accuracy_of") != "own_copy", accuracies[node]), default=None
+        results,
+        key=lambda node: (results[node].get("accuracy_of") != "own_copy", score_to_rank(results[node])),
+        default=None,
     )
     if best is None:
         click.echo("no node has saved a model yet: each does when it finishes or is told to leave (down)")
@@ -350,6 +354,8 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
         click.echo(f"best     {best}: {accuracies[best]:.2%}{others}")
         if note := accuracy_note(results[best]):
             click.echo(f"         {note}")
+        for line in class_lines(results[best]):
+            click.echo(printable(line))
         if older := [node for node in accuracies if has_gone_on(folder / node)]:
             click.echo(
                 f"older    {', '.join(older)}: has trained further since this model was saved; it saves "

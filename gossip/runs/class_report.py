@@ -50,6 +50,11 @@ def class_report(counts: Counts) -> dict[str, Any]:
     return {"balanced_accuracy": balanced, "class_report": report | {"notes": _notes(tested, balanced, report)}}
 
 
+def score_to_rank(result: Mapping[str, Any]) -> float:
+    """A node's accuracy, but the balanced one if classes are skewed: else a model that knows one class is the best."""
+    return float(result["balanced_accuracy" if result.get("class_report", {}).get("is_skewed") else "accuracy"])
+
+
 def class_notes(result: Mapping[str, Any]) -> list[str]:
     """The sentences of a result's report; none for a result without one."""
     return list(result.get("class_report", {}).get("notes", ()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.runs.class_report import class_lines, class_notes, class_report
+from gossip.runs.class_report import class_lines, class_notes, class_report, score_to_rank
 from gossip.runs.node_result import over_everybodys
 
 
@@ -52,3 +52,10 @@ def test_a_class_without_held_out_samples_is_named() -> None:
 def test_members_with_their_own_data_report_on_everybodys_samples() -> None:
     result = over_everybodys({0: (0, 30), 1: (570, 570)}, ("ill", "well"), own_accuracy=1.0)
     assert result["balanced_accuracy"] == 0.5 and result["class_report"]["never_predicted"] == ["ill"]
+
+
+def test_models_are_ranked_by_balanced_accuracy_if_classes_are_skewed() -> None:
+    """Results of earlier versions have no report."""
+    majority = {"accuracy": 0.95, **class_report({"ill": (0, 30), "well": (570, 570)})}
+    useful = {"accuracy": 0.7, **class_report({"ill": (21, 30), "well": (399, 570)})}
+    assert score_to_rank(majority) < score_to_rank(useful) < score_to_rank({"accuracy": 0.8})
