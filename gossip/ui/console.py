@@ -336,6 +336,11 @@ def command_note(event: Event) -> str:
 
 # Event -> message. These problems are also shown for nodes that a launcher has started.
 TROUBLES: dict[str, Callable[[Event], str]] = {
+    "alone": lambda e: (
+        "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
+        if e.get("has_trained")
+        else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
+    ),
     "checkpoint_refused": lambda e: _with(e, "a checkpoint cannot be used, going back to the one before"),
     "checkpoint_failed": lambda e: _with(e, "no checkpoint could be written, training goes on and the last one stays"),
     "backup_failed": lambda e: _with(e, "no backup could be made, training goes on"),
@@ -356,11 +361,6 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "prepared": lambda e: (
         f"{e.get('parameters', 0):,} parameters, {counted(e.get('train_samples', 0), 'sample')} "
         f"{'split among the members' if e.get('are_divided') else 'of its own'}"
-    ),
-    "alone": lambda e: (
-        "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
-        if e.get("has_trained")
-        else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
     ),
     "cooldown": lambda e: (
         f"the common model has stopped improving: the learning rate comes down, and the run ends in "

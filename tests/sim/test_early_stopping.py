@@ -61,7 +61,7 @@ def test_a_run_without_progress_ends_after_the_time_to_join_and_a_cooldown() -> 
     swarm = swarm_of(flat, flat)
     assert ends_at(swarm) == pytest.approx(JOIN_S * 4 / 3, abs=2)
     assert swarm.nodes["n1"].said("cooldown") == [{"left_s": pytest.approx(JOIN_S / 3, abs=1.5)}]
-    assert any(CONVERGED in node.said("leaving")[0]["why"] for node in swarm.nodes.values())
+    assert all(CONVERGED in node.said("leaving")[0]["why"] for node in swarm.nodes.values())
 
 
 @pytest.mark.slow

@@ -99,7 +99,7 @@ class RunProgress:
     @property
     def end(self) -> str:
         """Why the run is over, in a few words; "" while it goes on."""
-        return self._end
+        return CONVERGED if self._end == FOLLOWED and self.is_cooling_down else self._end
 
     @property
     def is_over(self) -> bool:
