@@ -94,6 +94,7 @@ class Engine:
         """
         self.node = node
         self.finished: str | None = None  # the reason, once the node is done
+        self.layout = 0  # 64 bits that tell vectors of one experiment apart, in the hash of the model's payloads
         self._spec_hash = spec_hash
         self._clock = clock
         self._transport = transport
@@ -265,10 +266,10 @@ class Engine:
         Payloads of the model have another one after each rollback. So nothing of a state that the owner has undone gets
         in, whatever its sender says of itself.
         """
-        rolled_back = self.node.membership.rolled_back
-        if not rolled_back or kind not in OF_THE_MODEL:
+        variant = self.node.membership.rolled_back ^ self.layout
+        if not variant or kind not in OF_THE_MODEL:
             return self._spec_hash
-        return bytes(a ^ b for a, b in zip(self._spec_hash, rolled_back.to_bytes(8, "big"), strict=True))
+        return bytes(a ^ b for a, b in zip(self._spec_hash, variant.to_bytes(8, "big"), strict=True))
 
     def _measure_traffic(self, effect: ev.MeasureTraffic) -> None:
         self.handle(ev.Traffic(self._ledger.total_bytes("sent"), self._ledger.total_bytes("received")))

@@ -11,13 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.mirror import Mirror, Numbers, Vector
 from gossip.loop.short_steps import ShortSteps
 from gossip.mixing.config import EXTERNAL_TRAINER, PolicyConfig
@@ -50,6 +51,9 @@ class UserModel:
     mixing/second_moments.py. running_variances: of each batch normalisation, where `numbers` has its running means,
     and their variances. loss: the model's on samples that it does not train on, as the model is now.
     shortens_steps: the loop multiplies its learning rate by `step_share`, and all its steps are in proportion to that.
+    has_other_changes: whether anything but such steps has changed the parameters since the last call.
+    shared_buffers: where `numbers` has other values that no optimizer steps. remade: this model as a swarm with these
+    names exchanges it, with this mask of `frozen`; None where it differs in more than what is frozen.
     """
 
     names: tuple[str, ...]
@@ -60,6 +64,10 @@ class UserModel:
     running_variances: Sequence[tuple[slice, slice]] = ()
     loss: Callable[[], float] | None = None
     shortens_steps: bool = False
+    has_other_changes: Callable[[], bool] = lambda: False
+    shared_buffers: Sequence[slice] = ()
+    frozen: FrozenPart = field(default_factory=FrozenPart)
+    remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
 
 
 class OwnMoments:
@@ -81,12 +89,13 @@ class ExternalTrainer:
     def __init__(self, model: UserModel, seed: int, steps: int = 0, policy: PolicyConfig = EXTERNAL_TRAINER) -> None:
         """steps: that the user has made before, as this member."""
         size = -(-model.numbers.size // BLOCK) * BLOCK
-        self.short_steps = ShortSteps([span for both in model.running_variances for span in both], lambda: self.steps)
+        statistics = [span for both in model.running_variances for span in both]
+        self.short_steps = ShortSteps(statistics, lambda: self.steps, model.shared_buffers)
         self._model, self._mirror = model, Mirror(model.numbers, size, self.short_steps)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
         self._squares = None if model.second_moments is None else Mirror(model.second_moments, size)
         momentum, squares = (None if each is None else each.copy for each in (self._momentum, self._squares))
-        self.x = self._mirror.copy
+        self.x, self.frozen = self._mirror.copy, model.frozen
         everything = Frozen(np.array([(0, model.numbers.size, TRAINED)], SEGMENT), model.numbers.size)
         self.replica = Replica(
             self.x,
@@ -205,6 +214,7 @@ class ExternalTrainer:
             self._is_received = False
             self.take_mean()
             return
+        self._notice_other_changes()
         for mirror in self._mirrors:
             mirror.refresh()
         self._has_new_squares, self._begun_at = True, self.steps
@@ -257,6 +267,7 @@ class ExternalTrainer:
             self.refresh()
             return
         began = time.monotonic()
+        self._notice_other_changes()
         ends = began + self._credit_s
         if not self._unfinished:
             self._begun_at = self.steps
@@ -267,6 +278,10 @@ class ExternalTrainer:
         self._pay(time.monotonic() - began)
         if not self._unfinished:
             self._is_fresh()
+
+    def _notice_other_changes(self) -> None:
+        if self._model.has_other_changes():
+            self.short_steps.suspend()
 
     def _pay(self, took_s: float) -> None:
         """Take what copying took from its credit, but for a pause that something else has caused.
@@ -337,7 +352,7 @@ class ExternalTrainer:
             self._fresh_told = self.fresh_at
             self._weigh_blocks()
             has_lost_peer, self._has_lost_member = self._has_lost_member or self.is_alone, False
-            can_correct = self._model.shortens_steps and not self.is_alone
+            can_correct = self._model.shortens_steps and not self.is_alone and not self.short_steps.is_suspended
             self.policy.on_steps(self.fresh_at, can_correct=can_correct, has_lost_peer=has_lost_peer)
             return self._report()
         return None

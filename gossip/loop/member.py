@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import time
@@ -12,13 +13,18 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any
 
+import msgspec
+
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.external_trainer import ExternalTrainer, UserModel
-from gossip.loop.node import BackgroundNode, LoopOptions
+from gossip.loop.mirror import Vector
+from gossip.loop.node import BackgroundNode, LoopOptions, OtherModelError
+from gossip.loop.others_models import ASKED_MAX as MODELS_ASKED_MAX
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
 from gossip.mixing import mixer
-from gossip.spec.experiment import from_table
+from gossip.runs import RunLock
+from gossip.spec.experiment import from_canonical, from_table
 
 STATE_WITHIN_S = 600.0  # for the swarm's model to arrive
 SETTLE_S = 60.0  # for the final averaging
@@ -27,6 +33,9 @@ LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a graphics card
 ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
+OUT_OF_STEP_S = 60.0  # until the user is told that a member does not exchange the parameters that were unfrozen
+
+Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
 
 class LoopMember:
@@ -61,33 +70,115 @@ class LoopMember:
             "node": {"listen": options.listen, "advertise": options.advertise, "upload": options.upload},
         }
         mixer.warm_up()
-        experiment, lock = from_table(told), None
-        if options.past is None and (found := member_before(options, experiment)) is not None:
-            past, lock = found
-            if before is not None and before.node_key == past.node_key:
-                past = before  # with the notes that belong to the model as it is
-            options = replace(options, past=past)
-        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=options.past.steps if options.past else 0)
-        self._loop.policy.restore(options.past.policy if options.past else {})
-        self._node = BackgroundNode(self._loop, experiment, options, lock)
+        self._experiment, lock = from_table(told), None
+        if options.past is None:
+            found = member_before(options, self._experiment, lambda names: model.remade(names, 0) is not None)
+            if found is not None:
+                past, lock = found
+                if before is not None and before.node_key == past.node_key:
+                    past = before  # with the notes that belong to the model as it is
+                options = replace(options, past=past)
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0
         self._process = os.getpid()
         self._asked = 0
-        deadline = time.monotonic() + STATE_WITHIN_S
+        self._join(model, options, lock)
         try:
-            while not self._loop.may_step.wait(0.1) and not self._node.has_ended.is_set():
-                if time.monotonic() > deadline:
-                    raise NetworkError(f"the swarm's model has not come within {STATE_WITHIN_S:.0f} s")
-            self._raise_failure()
-            self._node.refresh()  # a schedule asks for the progress before the first step
+            if self._model.names != model.names and not self._model.frozen.excuses_digest(self._node.others):
+                raise OtherModelError(model.names, self._model.names)
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
-        except BaseException:  # Ctrl-C too: nobody holds the member that would end it
+        except BaseException:
             self._node.stop("it could not join")
             raise
         with self._loop.lock:
             self._loop.refresh()
+
+    def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
+        """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
+        if (past := options.past) is not None:
+            names, unfrozen = from_canonical(past.experiment.encode()).model.torch, int(past.unfrozen, 16)
+            if names and (names, unfrozen) != (model.names, 0):
+                model = model.remade(names, unfrozen) or model
+        try:
+            self._enter(model, options, lock)
+        except OtherModelError as error:
+            if (remade := model.remade(error.names, 0)) is None:
+                raise
+            self._enter(remade, options)
+
+    def _enter(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
+        """Start a node, and wait until it has a state; start it again while others exchange more parameters."""
+        deadline, has_state = time.monotonic() + STATE_WITHIN_S, bool(options.past and options.past.notes)
+        self._start(model, options, lock)
+        try:
+            while True:
+                is_ready = self._loop.may_step.wait(0.1) or self._node.has_ended.is_set()
+                self._raise_failure()
+                if is_ready:
+                    self._node.refresh()  # a schedule asks for the progress before the first step
+                if self._node.unfrozen != self._model.frozen.unfrozen and (past := self.saved()) is not None:
+                    past = past if has_state else msgspec.structs.replace(past, notes={})
+                    self._start(self._stop_for(self._node.unfrozen), replace(options, past=past))
+                elif is_ready:
+                    return
+                elif time.monotonic() > deadline:
+                    raise NetworkError(f"the swarm's model has not come within {STATE_WITHIN_S:.0f} s")
+        except BaseException:  # Ctrl-C too: nobody holds the member that would end it
+            self._node.stop("it could not join")
+            raise
+
+    def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
+        described = msgspec.structs.replace(self._experiment.model, torch=model.names)
+        self._model, self._options = model, options
+        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=options.past.steps if options.past else 0)
+        self._loop.policy.restore(options.past.policy if options.past else {})
+        self._node = BackgroundNode(
+            self._loop, msgspec.structs.replace(self._experiment, model=described), options, lock
+        )
+        self._in_step_at = time.monotonic()
+
+    def _stop_for(self, unfrozen: int) -> UserModel:
+        """End the node. Returns the model with these parameters too, for the next one."""
+        self._node.stop_to_restart()
+        model = self._model.remade(self._model.names, unfrozen)
+        assert model is not None
+        return model
+
+    def _follow_unfreezing(self) -> None:
+        """Exchange the parameters too that this member or another one has unfrozen: see frozen_part.py."""
+        frozen = self._model.frozen
+        if not frozen.possible or self._node.is_over:
+            return
+        unfrozen = self._node.unfrozen | frozen.thawed()
+        if unfrozen == frozen.unfrozen:
+            self._warn_if_out_of_step()
+            return
+        self._count_the_last_steps()
+        if self._node.is_over or not self._loop.may_step.is_set() or (past := self.saved()) is None:
+            return
+        before = self._loop
+        before.leave(is_sound=True)
+        model = self._stop_for(unfrozen)
+        with before.lock:
+            before.refresh()
+            before.take_mean()  # with what drift correction has held back
+        self._enter(model, replace(self._options, past=past, ticket=""))
+        self._loop.loss, self._loop.accuracy = before.loss, before.accuracy
+        with self._loop.lock:
+            self._loop.refresh()
+
+    def _warn_if_out_of_step(self) -> None:
+        frozen, now = self._model.frozen, time.monotonic()
+        if not frozen.unfrozen or all(map(frozen.is_in_step_with, self._node.others)):
+            self._in_step_at = max(self._in_step_at, now)
+        elif now > self._in_step_at + OUT_OF_STEP_S:
+            self._in_step_at = math.inf
+            warnings.warn(
+                f"parameters were unfrozen, and for {OUT_OF_STEP_S:.0f} s another member has exchanged nothing with "
+                "this one: it makes no steps, or it has gossip 0.3.0 or older and needs an upgrade",
+                stacklevel=2,
+            )
 
     @property
     def ticket(self) -> str:
@@ -161,6 +252,7 @@ class LoopMember:
             self._loop.on_step()
             self._let_count()
             self._check()
+            self._follow_unfreezing()
 
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
@@ -179,6 +271,11 @@ class LoopMember:
                 self._loop.refresh()
             self._let_count()
             self._check()
+            self._follow_unfreezing()
+
+    @property
+    def layout(self) -> Layout:
+        return self._model.names, self._model.frozen.unfrozen
 
     @property
     def is_paused(self) -> bool:
@@ -214,15 +311,31 @@ class LoopMember:
         return self._node.records()
 
     @contextmanager
-    def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[None]:
+    def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """In this `with` block the model holds the mean of the members' models now, to be evaluated or saved.
 
-        Make no steps in it. The mean is of up to nine members, and of what came from them in time.
+        Make no steps in it. The mean is of up to nine members, and of what came from them in time. `as` gets
+        the number of models in it. Warns where members that train could not be reached.
         """
         if not self._node.is_over:
             self.catch_up(within_s)
-        with self._loop.shows(lambda own: self._node.mean_with(own, within_s)):
-            yield
+        models = 1
+
+        def mean_with(own: Vector) -> Vector:
+            nonlocal models
+            found, models = self._node.mean_with(own, within_s)
+            self._node.refresh()
+            if models < min(self.members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
+                held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
+                warnings.warn(
+                    f"swarm.mean() could not reach {self.members - models} of the {self.members} members within "
+                    f"{within_s:g} s, so the model holds {held}; members behind NAT or a firewall cannot be asked",
+                    stacklevel=6,
+                )
+            return found
+
+        with self._loop.shows(mean_with):
+            yield models
 
     def saved(self) -> SavedMember | None:
         """What this member needs to come back as the one it is; None once it has left."""

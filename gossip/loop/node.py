@@ -29,6 +29,7 @@ from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
 from gossip.observe import Silent
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import Status
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
@@ -54,6 +55,14 @@ class LoopOptions(NodeOptions):
 Wishes = LoopOptions  # its name up to version 0.3.0
 
 
+class OtherModelError(SpecError):
+    """names: the swarm's description of its model."""
+
+    def __init__(self, ours: tuple[str, ...], names: tuple[str, ...]) -> None:
+        super().__init__(f"this model is not the swarm's: {first_difference(ours, names)}")
+        self.names = names
+
+
 class BackgroundNode:
     """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
 
@@ -69,6 +78,8 @@ class BackgroundNode:
         self.rate_scale = 1.0
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
+        self.others: tuple[Status, ...] = ()  # of the other members that train
+        self.unfrozen = loop.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
         self.ticket = ""
         self.folder: Path | None = None
@@ -93,6 +104,11 @@ class BackgroundNode:
         self._ask(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
         self._thread.join(CLOSE_S)
 
+    def stop_to_restart(self) -> None:
+        """End without telling the others: they would wait for minutes before they dial a member that has left."""
+        self._ask(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
+        self._thread.join(2 * CLOSE_S)
+
     def fail(self, step: int, loss: float) -> None:
         """The model holds invalid numbers: leave, and give nobody any of them."""
         self._ask(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
@@ -100,6 +116,10 @@ class BackgroundNode:
     def refresh(self, patience_s: float = ANSWER_S) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
         self._ask(lambda engine: self._publish(engine.node), patience_s)
+
+    def tell(self, **fields: Any) -> None:
+        """Change fields of this member's status."""
+        self._ask(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
 
     def recount(self) -> None:
         """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
@@ -111,17 +131,23 @@ class BackgroundNode:
 
         self._ask(count)
 
-    def mean_with(self, own: Vector, within_s: float) -> Vector:
-        """The mean of our own model and those of members that train now."""
-        endpoints = self._ask(lambda engine: self._others(engine.node)) or []
+    def mean_with(self, own: Vector, within_s: float) -> tuple[Vector, int]:
+        """The mean of our own model and those of members that train now, and of how many models it is."""
+
+        def givers(engine: Engine) -> list[tuple[str, bytes]]:
+            members, frozen = engine.node.membership.members, self._loop.frozen
+            return [each for each in self._others(engine.node) if frozen.is_in_step_with(members[each[1]].status)]
+
+        endpoints = self._ask(givers) or []
         if self._swarm is None or not endpoints:
-            return own
+            return own, 1
         experiment, keys = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
         # The node's own transport belongs to its thread, and its key is linked with these members already.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return mean_with(own, transport, experiment.hash, endpoints, within_s)
+            spec_hash = (int.from_bytes(experiment.hash) ^ self._loop.frozen.layout).to_bytes(8)
+            return mean_with(own, transport, spec_hash, endpoints, within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -144,6 +170,7 @@ class BackgroundNode:
             policy=self._loop.policy.state(),
             folder=str(folder.absolute()),
             port=self._port,
+            unfrozen=f"{self._loop.frozen.unfrozen:x}",
         )
 
     def _ask(self, question: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
@@ -175,6 +202,8 @@ class BackgroundNode:
             main = MainLoop(live, self._loop, live.observe, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
+            engine.layout = self._loop.frozen.layout
+            engine.node.membership.set_status(**self._loop.frozen.told())
             self._swarm = live.entry.experiment, engine.node.keys
             main.run(lambda: self._each_round(engine, live.entry))
             live.addresses.write_now(engine.node)
@@ -205,7 +234,11 @@ class BackgroundNode:
         self.rate_scale = node.rate_scale.value
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.life.settling.has_begun
-        members = tuple(sorted([self.key, *(member.key for member in node.membership.alive() if member.has_trained)]))
+        alive = node.membership.alive()
+        members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
+        self.others = tuple(member.status for member in alive if member.has_trained)
+        if self._loop.frozen.possible:
+            self.unfrozen |= self._loop.frozen.wanted([member.status for member in alive])
         if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
             if {*self.members} - {*members}:
                 self._loop.on_member_gone()
@@ -249,7 +282,7 @@ class BackgroundNode:
         if self._lock is None:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
-        live.folder.note(node={"listen": transport.endpoint})
+        live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._loop.frozen.unfrozen:x}"})
         self._own_endpoint = [(transport.address, transport.key)] if transport.address else []
         self._ticket = live.entry.ticket([*self._own_endpoint, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
@@ -298,5 +331,5 @@ class BackgroundNode:
         theirs = experiment.model.torch
         if not theirs:
             raise NetworkError("this ticket is of a swarm that trains an experiment: gossip node --join TICKET")
-        if difference := first_difference(self._experiment.model.torch, theirs):
-            raise SpecError(f"this model is not the swarm's: {difference}")
+        if theirs != self._experiment.model.torch:
+            raise OtherModelError(self._experiment.model.torch, theirs)

@@ -30,9 +30,10 @@ Endpoint = tuple[str, bytes]  # HOST:PORT or several with commas, public key
 
 def mean_with(
     own: Vector, transport: ZmqTransport, spec_hash: bytes, endpoints: Sequence[Endpoint], within_s: float
-) -> Vector:
+) -> tuple[Vector, int]:
     """The mean of our model, float32[n * BLOCK], and those that arrive in time from the members at these endpoints.
 
+    Returns it with the number of models that all of its parts have.
     transport: has a permit for the swarm, and no other user.
     """
     asked = endpoints[:ASKED_MAX]
@@ -90,9 +91,9 @@ class _Mean:
         except PeerError:
             self._forget(reply.peer)
 
-    def result(self) -> Vector:
+    def result(self) -> tuple[Vector, int]:
         self._total /= np.repeat(self._counts, BLOCK)
-        return self._total
+        return self._total, int(self._counts.min())
 
     def _add(self, peer: bytes, index: int, body: bytes) -> None:
         if index != self._left[peer][0]:

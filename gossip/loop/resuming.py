@@ -7,8 +7,10 @@ tickets that name it stay good. Its folder holds its keys and the members that i
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from gossip.errors import GossipError, SpecError
 from gossip.identity.owner import load_owner_key
@@ -22,8 +24,12 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment
 
+Describes = Callable[[tuple[str, ...]], bool]  # whether these are our model's names, but for what is frozen
 
-def member_before(options: NodeOptions, experiment: Experiment) -> tuple[SavedMember, RunLock] | None:
+
+def member_before(
+    options: NodeOptions, experiment: Experiment, describes: Describes
+) -> tuple[SavedMember, RunLock] | None:
     """The member of an unfinished run of this model, with the lock on its folder; None where a new run is to begin.
 
     It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Searches the
@@ -35,7 +41,7 @@ def member_before(options: NodeOptions, experiment: Experiment) -> tuple[SavedMe
     running = None
     for folder in _folders(options.run_dir):
         try:
-            if not _fits(folder, experiment, swarm_id):
+            if not _fits(folder, experiment, swarm_id, describes):
                 continue
             lock = RunLock.take(folder)
         except BlockingIOError:
@@ -69,14 +75,20 @@ def _folders(wanted: Path | None) -> Iterator[Path]:
     yield from sorted(found, key=lambda folder: (folder / "swarm.json").stat().st_mtime, reverse=True)
 
 
-def _fits(folder: Path, experiment: Experiment, swarm_id: str) -> bool:
+def _fits(folder: Path, experiment: Experiment, swarm_id: str, describes: Describes) -> bool:
     swarm, run = read_swarm_file(folder), RunFolder(folder)
     if swarm is None or not run.node_key.exists() or run.is_finished:
         return False
     own = run.experiment()
+    if (swarm_id or _unfrozen_in(run) != "0") and describes(own.model.torch):
+        experiment = replace(experiment, model=own.model)
     if swarm_id:
         return swarm.swarm_id == swarm_id and own.model.torch == experiment.model.torch
     return own.hash == experiment.owned_by(own.owner).hash
+
+
+def _unfrozen_in(run: RunFolder) -> str:
+    return str(run.notes().get("node", {}).get("unfrozen", "0"))
 
 
 def _member_of(folder: Path) -> SavedMember:
@@ -93,4 +105,5 @@ def _member_of(folder: Path) -> SavedMember:
         notes={},
         folder=str(folder.absolute()),
         port=int(listened.rpartition(":")[2] or 0),
+        unfrozen=_unfrozen_in(run),
     )

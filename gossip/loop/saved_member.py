@@ -6,7 +6,7 @@ It holds secret keys, so only the file's owner may read it. The model and the op
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -33,6 +33,7 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
     folder: str  # of the run
     port: int = 0  # that others dial
     policy: dict[str, Any] = {}  # from ExchangePolicy.state
+    unfrozen: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")] = "0"  # the mask of frozen_part.py
 
     def write(self, path: Path) -> None:
         """Raises OSError."""

@@ -7,6 +7,7 @@ import pickle
 import re
 import secrets
 import struct
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -14,11 +15,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
 from gossip.errors import SpecError, cause
 from gossip.loop.saved_member import SavedMember, read_saved_member
 from gossip.torch.joining import unwrapped
+from gossip.torch.optimizers import OneOrMore
 from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import Swarm
 
@@ -52,7 +53,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
         raise SpecError(f"{file}: cannot be written ({cause(error)})") from error
 
 
-def load(path: str | Path, model: nn.Module, optimizer: Optimizer, **others: Any) -> SavedMember | None:
+def load(path: str | Path, model: nn.Module, optimizer: OneOrMore, **others: Any) -> SavedMember | None:
     """Restore what `save` has written. Returns what `join` takes in a ticket's place, to come back as the same member.
 
     None where only the model is there: join with a ticket then. Raises SpecError, one sentence.
@@ -92,8 +93,10 @@ def _first_lines(error: Exception) -> str:
     return " ".join(lines[: 2 if lines[0].endswith(":") else 1])
 
 
-def _parts(model: nn.Module, optimizer: Optimizer, others: dict[str, Any]) -> dict[str, Any]:
-    return {"model": model, "optimizer": optimizer, **others}
+def _parts(model: nn.Module, optimizer: OneOrMore, others: dict[str, Any]) -> dict[str, Any]:
+    """Several optimizers are saved as optimizer, optimizer_1, and so on."""
+    first, *more = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    return {"model": model, "optimizer": first, **{f"optimizer_{n}": each for n, each in enumerate(more, 1)}, **others}
 
 
 def _plain(state: Any) -> Any:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
-from torch.optim import Optimizer
 
 from gossip.errors import SpecError
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.ranks import Ranks
-from gossip.torch.swarm import Swarm
+from gossip.torch.swarm import CountedByCaller, Swarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class AmongRanks:
 
 def join(
     model: nn.Module | AmongRanks,
-    optimizer: Optimizer,
+    optimizer: OneOrMore | CountedByCaller,
     ticket: str | SavedMember | None = "",
     *,
     steps: int | None = 0,
@@ -41,6 +41,7 @@ def join(
     fresh: bool = False,
     scaling: str = "none",
     renormalise: bool = True,
+    shared_buffers: Sequence[str] = (),
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -58,6 +59,9 @@ def join(
     renormalise: once the members' data prove to be non-IID, BatchNorm layers train with the swarm's running statistics,
     until the `with` block ends.
 
+    optimizer: or a list of several, of which the last one's steps count. shared_buffers: names of buffers that members
+    average like parameters, the same for all members; running statistics always are.
+
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
     past = ticket if isinstance(ticket, SavedMember) else None
@@ -70,15 +74,18 @@ def join(
         past=past,
         fresh=fresh,
     )
-    while hasattr(optimizer, "optimizer"):  # as Accelerate wraps it
-        optimizer = optimizer.optimizer
-    own = unwrapped(model)
+    counts = not isinstance(optimizer, CountedByCaller)
+    found = listed(optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer)
+    own, stepping = unwrapped(model), found if len(found) > 1 else found[0]
 
-    def member(counts_steps: bool = True) -> Swarm:
-        return Swarm(own, optimizer, options, steps or 0, name, loss, counts_steps, scaling, renormalise)
+    def member(is_rank: bool = False) -> Swarm:
+        given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
+        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank)
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
-        ranks: Any = Ranks(model.process_group, own, optimizer, lambda: member(counts_steps=False), renormalise)
+        ranks: Any = Ranks(
+            model.process_group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers
+        )
         return ranks
     return member()
 

@@ -3,85 +3,154 @@
 from __future__ import annotations
 
 import hashlib
-import itertools
 import operator
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
-from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
+from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gossip.errors import SpecError
 from gossip.loop.external_trainer import UserModel
+from gossip.loop.frozen_part import DIGEST, FrozenPart
+from gossip.loop.mirror import Vector
+from gossip.loop.sketches import sketch
 from gossip.mixing.second_moments import least
+from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
+from gossip.torch.optimizers import OneOrMore, are_proportional, holders, listed
 from gossip.torch.tensors import Rows, Tensors
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
-SAMPLED = 1024  # numbers of each frozen parameter that the digest is made from
+SAMPLED = 1024  # numbers of a tensor that its digest or sketch is made from
 NAMES_BYTES_MAX = 30_000  # a swarm's experiment is told in one message of 64 KiB
 
 
-def user_model(model: nn.Module, optimizer: Optimizer, loss: Callable[[], float] | None = None) -> UserModel:
-    """What to exchange: tied parameters once, frozen ones not at all.
+def user_model(
+    model: nn.Module,
+    optimizer: OneOrMore,
+    loss: Callable[[], float] | None = None,
+    has_other_changes: Callable[[], bool] = lambda: False,
+    shared_buffers: Sequence[str] = (),
+) -> UserModel:
+    """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
 
     Of torch.optim.SGD its momentum is averaged too, of Adam and AdamW the second moments: averaging the first ones
-    destroys training. Raises SpecError where nothing is to be trained, or where it is not in this process.
+    destroys training. Among several optimizers the first one decides which. Raises SpecError where nothing is to be
+    trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
     """
-    trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
+    parameters = dict(model.named_parameters())
+    trained = frozenset(name for name, each in parameters.items() if each.requires_grad)
     if not trained:
         raise SpecError("this model has no parameters that require a gradient; expected some to train")
-    for name, each in trained.items():
-        if type(each).__name__ == "DTensor":
+    for name, each in parameters.items():
+        if name in trained and type(each).__name__ == "DTensor":
             raise SpecError(f"{name} is spread over processes, and a member of a swarm is one process")
-        if not each.is_floating_point():
+        if name in trained and not each.is_floating_point():
             raise SpecError(f"{name} is of {_type_of(each)}: expected parameters of floating-point numbers")
-    statistics = {name: each for name, each in model.named_buffers() if name.endswith(STATISTICS)}
-    coefficient = _momentum_coefficient(optimizer)
-    names = [f"{name} {_shape(each)}" for name, each in itertools.chain(trained.items(), statistics.items())]
-    frozen = [each for each in model.parameters() if not each.requires_grad]
-    variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
-
-    def at_least(rows: Rows) -> torch.Tensor | None:
-        """A change is some steps old, and a variance may have shrunk since. Below 0, an evaluation would give NaN."""
-        return rows.of(numbers.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
-
-    numbers: Tensors = Tensors(_finder(model, list(trained.values()), list(statistics)), len(trained), at_least)
-    return UserModel(
-        names=(*_shortened(names), *([f"frozen parameters {_digest(frozen)}"] if frozen else [])),
-        numbers=numbers,
-        running_variances=_running_variances(statistics, numbers.starts[len(trained) :]),
-        momentum=Tensors(_momentum(optimizer, trained.values())) if coefficient else None,
-        momentum_coefficient=coefficient,
-        second_moments=_second_moments(optimizer, list(trained.values())),
-        loss=None if loss is None else _evaluated(model, loss),
-        shortens_steps=_is_in_proportion(optimizer, trained.values()),
-    )
+    floats = [name for name, each in model.named_buffers() if each.is_floating_point()]
+    if isinstance(shared_buffers, str) or not {*shared_buffers} <= {*floats}:
+        raise SpecError(
+            f"shared_buffers={shared_buffers!r}: expected a list of names from model.named_buffers(), of buffers with "
+            "floating-point numbers; give all members the same values in other buffers"
+        )
+    buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
+    parts = _Parts(model, listed(optimizer), loss, has_other_changes, parameters, buffers, trained)
+    frozen = [each for name, each in parameters.items() if name not in trained]
+    names = (*parts.description(), *([DIGEST + _digest(frozen)] if frozen else []))
+    return replace(parts, names=names).exchanged(0)
 
 
-def _is_in_proportion(optimizer: Optimizer, trained: Iterable[nn.Parameter]) -> bool:
-    """Whether all that is trained makes steps in proportion to this optimizer's learning rates."""
-    stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
-    return type(optimizer) in (SGD, Adam, AdamW, RMSprop) and stepped == {id(each) for each in trained}
+@dataclass(frozen=True, slots=True)
+class _Parts:
+    """buffers: those that are exchanged. trained: the parameters that were when the swarm began, as `names` say."""
+
+    model: nn.Module
+    optimizers: Sequence[Optimizer]
+    loss: Callable[[], float] | None
+    has_other_changes: Callable[[], bool]
+    parameters: Mapping[str, nn.Parameter]
+    buffers: Sequence[str]
+    trained: frozenset[str]
+    names: tuple[str, ...] = ()
+
+    def description(self) -> tuple[str, ...]:
+        """Without the digest of the frozen parameters."""
+        tensors = [(name, each) for name, each in self.parameters.items() if name in self.trained]
+        tensors += [(name, self.model.get_buffer(name)) for name in self.buffers]
+        return tuple(_shortened([f"{name} {_shape(each)}" for name, each in tensors]))
+
+    def remade(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
+        """See `UserModel.remade`."""
+        if names == self.names:
+            return self.exchanged(unfrozen)
+        if not names[-1].startswith(DIGEST):
+            return None
+        named = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
+        for parts in replace(self, names=names), replace(self, names=names, trained=named):
+            if parts.description() == names[:-1] and len(parts.trained) < len(self.parameters):
+                return parts.exchanged(unfrozen)
+        return None
+
+    def exchanged(self, unfrozen: int) -> UserModel:
+        """unfrozen: a mask of `FrozenPart`."""
+        frozen = [each for name, each in self.parameters.items() if name not in self.trained]
+        count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
+        bits = {each: 1 << number * count // len(frozen) for number, each in enumerate(frozen)}
+        added = {each for each, bit in bits.items() if bit & unfrozen and each.is_floating_point()}
+        trained = [each for each in self.parameters.values() if each not in bits or each in added]
+        rest = {each: bit for each, bit in bits.items() if each not in added}
+        statistics = {name: self.model.get_buffer(name) for name in self.buffers}
+        variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
+
+        def at_least(rows: Rows) -> torch.Tensor | None:
+            """A change is some steps old, and a variance may have shrunk since. Below 0, evaluations would give NaN."""
+            return rows.of(numbers.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
+
+        numbers: Tensors = Tensors(lambda: [*trained, *self._checked_buffers()], len(trained), at_least)
+        spans = {
+            name: slice(start, start + each.numel())
+            for (name, each), start in zip(statistics.items(), numbers.starts[len(trained) :], strict=True)
+        }
+        coefficient = _momentum_coefficient(self.optimizers[0])
+        stepped = {each for each in holders(self.optimizers) if each.requires_grad}
+        return UserModel(
+            names=self.names,
+            numbers=numbers,
+            running_variances=_running_variances(spans),
+            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient else None,
+            momentum_coefficient=coefficient,
+            second_moments=_second_moments(self.optimizers, trained),
+            loss=None if self.loss is None else _evaluated(self.model, self.loss),
+            shortens_steps=are_proportional(self.optimizers)
+            and stepped == {each for each in self.parameters.values() if each.requires_grad},
+            has_other_changes=self.has_other_changes,
+            shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
+            frozen=FrozenPart(
+                unfrozen=unfrozen,
+                possible=(1 << count) - 1,
+                thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad}),
+                sketch=sketch([sampled(each) for each in rest], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
+                has_float16=any(each.dtype == torch.float16 for each in rest),
+            ),
+            remade=self.remade,
+        )
+
+    def _checked_buffers(self) -> list[torch.Tensor]:
+        """A model that moves to another device keeps its parameters, and gets new buffers."""
+        now = list(self.model.parameters())
+        if len(now) != len(self.parameters) or any(map(operator.is_not, now, self.parameters.values())):
+            known = set(self.parameters.values())
+            trained = [each for name, each in self.parameters.items() if name in self.trained]
+            if not {*now}.issuperset(trained) or any(each.requires_grad and each not in known for each in now):
+                raise SpecError(
+                    "the model has other parameters than when it joined the swarm: leave it, and join again"
+                )
+        return [self.model.get_buffer(name) for name in self.buffers]
 
 
-def _finder(
-    model: nn.Module, trained: Sequence[nn.Parameter], statistics: Sequence[str]
-) -> Callable[[], list[torch.Tensor]]:
-    def find() -> list[torch.Tensor]:
-        now = [each for each in model.parameters() if each.requires_grad]
-        if len(now) != len(trained) or any(map(operator.is_not, now, trained)):
-            raise SpecError("the model has other parameters than when it joined the swarm: leave it, and join again")
-        # A model that moves to another device keeps its parameters, and gets new buffers.
-        return [*trained, *(model.get_buffer(name) for name in statistics)]
-
-    return find
-
-
-def _running_variances(statistics: Mapping[str, torch.Tensor], starts: Iterable[int]) -> list[tuple[slice, slice]]:
-    spans = {
-        name: slice(start, start + each.numel()) for (name, each), start in zip(statistics.items(), starts, strict=True)
-    }
+def _running_variances(spans: Mapping[str, slice]) -> list[tuple[slice, slice]]:
     means = {name: name.replace("running_var", "running_mean") for name in spans if name.endswith("running_var")}
     return [(spans[mean], spans[name]) for name, mean in means.items() if mean in spans]
 
@@ -93,51 +162,57 @@ def _momentum_coefficient(optimizer: Optimizer) -> float:
     return min(0.999, max(float(group["momentum"]) for group in optimizer.param_groups))
 
 
-def _momentum(optimizer: Optimizer, trained: Iterable[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
+def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
     """Finds SGD's momentum. Before its first step it is 0, which SGD takes like none."""
-    trained = list(trained)
-    held = {id(each) for group in optimizer.param_groups for each in group["params"]}
-    # SGD's state_dict fails where it has a state for parameters that another optimizer steps, or none.
-    others = {id(each): {"momentum_buffer": torch.zeros_like(each)} for each in trained if id(each) not in held}
+    optimizers = [each for each in optimizers if isinstance(each, SGD)]
+    # An optimizer's state_dict fails where it has a state for parameters that it does not hold.
+    spare: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
 
     def find() -> list[torch.Tensor]:
-        found = []
+        found, held = [], holders(optimizers)
         for each in trained:
-            state = others[id(each)] if id(each) in others else optimizer.state[each]
+            state = held[each][0].state[each] if each in held else spare.setdefault(each, {})
             if state.get("momentum_buffer") is None:
                 state["momentum_buffer"] = torch.zeros_like(each)
+                if each in held:
+                    spare.pop(each, None)
             found.append(state["momentum_buffer"])
         return found
 
     return find
 
 
-def _second_moments(optimizer: Optimizer, trained: Sequence[nn.Parameter]) -> Tensors | None:
+def _second_moments(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Tensors | None:
     """Adam's; None for other optimizers, and with amsgrad, which never forgets the largest."""
-    if not isinstance(optimizer, Adam | AdamW) or any(group["amsgrad"] for group in optimizer.param_groups):
+    adams = [each for each in optimizers if isinstance(each, Adam | AdamW)]
+    if optimizers[0] not in adams or any(group["amsgrad"] for each in adams for group in each.param_groups):
         return None
-    betas = {id(each): group["betas"] for group in optimizer.param_groups for each in group["params"]}
-    spare: dict[int, torch.Tensor] = {}  # for parameters that have had no gradient yet
+    held = holders(adams)
+    spare: dict[int, torch.Tensor] = {}  # for parameters that no Adam holds, or that have had no gradient yet
 
     def find() -> list[torch.Tensor]:
-        found = []
+        nonlocal held
+        found, held = [], holders(adams)
         for number, each in enumerate(trained):
-            if "exp_avg_sq" in optimizer.state[each]:
+            squares = held[each][0].state.get(each, {}).get("exp_avg_sq") if each in held else None
+            if squares is not None:
                 spare.pop(number, None)
             elif number not in spare:
                 spare[number] = torch.zeros_like(each, requires_grad=False)
-            found.append(spare[number] if number in spare else optimizer.state[each]["exp_avg_sq"])
+            found.append(spare[number] if squares is None else squares)
         return found
 
     def at_least(rows: Rows) -> torch.Tensor | None:
         if rows.tensor in spare:
             return None
-        parameter = trained[rows.tensor]
-        state = optimizer.state[parameter]
+        optimizer, group = held[trained[rows.tensor]]
+        state = optimizer.state.get(trained[rows.tensor])
+        if not state:  # the user has reset the optimizer during this copy
+            return None
         steps = state["step"]
         if getattr(steps, "is_cpu", True):  # a card is not waited for
             steps = max(1.0, float(steps))
-        return rows.of(state["exp_avg"]).float().square().mul_(least(betas[id(parameter)], steps))
+        return rows.of(state["exp_avg"]).float().square().mul_(least(group["betas"], steps))
 
     return Tensors(find, least=at_least)
 
@@ -155,15 +230,26 @@ def _evaluated(model: nn.Module, loss: Callable[[], float]) -> Callable[[], floa
     return found
 
 
+def sampled(tensor: torch.Tensor) -> Vector:
+    """Up to SAMPLED of its numbers, evenly spread, as float32; of complex numbers the real parts."""
+    return _some_of(tensor if tensor.layout == torch.strided else tensor.to_dense()).real.float().numpy()
+
+
+def _some_of(tensor: torch.Tensor) -> torch.Tensor:
+    numbers = tensor.detach().reshape(-1)
+    return numbers[:: max(1, numbers.numel() // SAMPLED)][:SAMPLED].cpu()
+
+
 def _digest(frozen: Sequence[nn.Parameter]) -> str:
-    """Of some numbers of each, rounded to bfloat16: members may keep the same pretrained model in another type."""
+    """Of some numbers of each, rounded to bfloat16: members may keep the same pretrained model in that type.
+
+    A copy in float16 has been rounded twice, and gets another digest. It is recognised by its sketch.
+    """
     found = hashlib.sha256()
-    with torch.no_grad():
-        for each in frozen:
-            numbers = each.detach().reshape(-1)
-            some = numbers[:: max(1, numbers.numel() // SAMPLED)][:SAMPLED].cpu()
-            kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
-            found.update(f"{_shape(each)} ".encode() + kept.numpy().tobytes())
+    for each in frozen:
+        some = _some_of(each)
+        kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
+        found.update(f"{_shape(each)} ".encode() + kept.numpy().tobytes())
     return found.hexdigest()[:16]
 
 

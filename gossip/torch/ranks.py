@@ -7,24 +7,23 @@ whatever a loop may ask its swarm for. So all of them end their loops after the 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sized
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
 import torch
 from torch import distributed, nn
-from torch.optim import Optimizer
 
 from gossip.errors import GossipError
-from gossip.loop.member import MEAN_WITHIN_S
+from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
+from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.parameters import user_model
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
-from gossip.torch.scaled_rate import ScaledRate
-from gossip.torch.swarm import Swarm, after_steps, rate_factor, that_steps
+from gossip.torch.swarm import Swarm, follow_steps
 
 SHARE_OF_TIME = 0.02  # that the ranks may spend on sharing numbers
 PAUSE_S = 5.0  # between two words to waiting ranks while the run is paused: they would take silence for a crash
@@ -47,20 +46,36 @@ class _Told:
     rate_scale: float = 1.0
     step_share: float = 1.0
     is_non_iid: bool = False
+    layout: Layout | None = None  # where it has changed
+
+
+def message_device(model: nn.Module, backend: str) -> torch.device | None:
+    """Where the ranks' messages are put; None leaves it to PyTorch.
+
+    With NCCL that would take the current card, which is the first one on every rank unless the user has set it.
+    """
+    device = next(model.parameters()).device
+    return device if "nccl" in backend and device.type != "cpu" else None
 
 
 class Ranks:
     """What `join` returns on each rank; the same attributes and methods as Swarm."""
 
     def __init__(
-        self, group: Any, model: nn.Module, optimizer: Optimizer, join: Callable[[], Swarm], renormalise: bool = True
+        self,
+        group: Any,
+        model: nn.Module,
+        optimizer: OneOrMore,
+        join: Callable[[], Swarm],
+        renormalise: bool = True,
+        counts_steps: bool = True,
+        shared_buffers: Sequence[str] = (),
     ) -> None:
         """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
         self.model, self.optimizer = model, optimizer
         self._group = group
         self._rank, self._ranks = distributed.get_rank(self._group), distributed.get_world_size(self._group)
-        found = user_model(model, optimizer)
-        self._exchanged = [each for each in (found.numbers, found.momentum, found.second_moments) if each is not None]
+        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers)
         self._member: Swarm | None = None
         self._steps, self._shared_at = 0, time.monotonic()
         failure = ""
@@ -70,10 +85,9 @@ class Ranks:
             except GossipError as error:
                 failure = str(error)
         self._share(failure)
-        is_scaled = self.scales_rate or found.shortens_steps
-        self._scaled = ScaledRate(that_steps(optimizer), lambda: rate_factor(self)) if is_scaled else None
         self._renormalisation, self._renormalises = Renormalisation(model, announces=self.is_first), renormalise
-        self._hook = after_steps(optimizer, self.step)
+        self._hooks = ExitStack()
+        follow_steps(self, listed(optimizer), counts_steps, self._hooks)
 
     @property
     def is_first(self) -> bool:
@@ -134,11 +148,12 @@ class Ranks:
         return [] if self._member is None else self._member.status()
 
     @contextmanager
-    def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[None]:
+    def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """As of any member. All ranks call it, and wait for the first one."""
-        with nullcontext() if self._member is None else self._member.mean(within_s):
-            self._share_numbers()
-            yield
+        with nullcontext(0) if self._member is None else self._member.mean(within_s) as own:
+            models, layout = self._from_first((own, self._new_layout()))
+            self._share_numbers(layout)
+            yield models
         self._share_numbers()
 
     def saved(self) -> SavedMember | None:
@@ -155,10 +170,8 @@ class Ranks:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._hook.remove()
+        self._hooks.close()
         self._renormalisation.switch(False)
-        if self._scaled is not None:
-            self._scaled.remove()
         failure = ""
         if self._member is not None:
             try:
@@ -183,21 +196,31 @@ class Ranks:
         self._steps, self._shared_at = 0, time.monotonic()
 
     def _broadcast(self, failure: str, began: float | None = None) -> None:
-        box: list[Any] = [self._tell(failure, began) if self._rank == 0 else None]
-        distributed.broadcast_object_list(box, distributed.get_global_rank(self._group, 0), group=self._group)
-        self._told: _Told = box[0]
+        self._told: _Told = self._from_first(self._tell(failure, began) if self._rank == 0 else None)
         if self._told.failure:
             raise GossipError(self._told.failure)
-        self._share_numbers()
+        self._share_numbers(self._told.layout)
 
-    def _share_numbers(self) -> None:
+    def _from_first(self, value: Any) -> Any:
+        box, first = [value], distributed.get_global_rank(self._group, 0)
+        device = message_device(self.model, distributed.get_backend(self._group))
+        distributed.broadcast_object_list(box, first, group=self._group, device=device)
+        return box[0]
+
+    def _new_layout(self) -> Layout | None:
+        """On the first rank, what it exchanges by now, unless the ranks know that."""
+        known = self._exchanged.names, self._exchanged.frozen.unfrozen
+        return None if self._member is None or self._member.layout == known else self._member.layout
+
+    def _share_numbers(self, layout: Layout | None = None) -> None:
         """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
         first = distributed.get_global_rank(self._group, 0)
-        for numbers in self._exchanged:
-            numbers.check()
-            with torch.no_grad():
+        own = self._exchanged = (layout and self._exchanged.remade(*layout)) or self._exchanged
+        for numbers in own.numbers, own.momentum, own.second_moments:
+            if numbers is not None:
+                numbers.check()
                 for tensor in numbers.all():  # type: ignore[attr-defined]
-                    distributed.broadcast(tensor, first, group=self._group)
+                    distributed.broadcast(tensor.data, first, group=self._group)
 
     def _tell(self, failure: str, began: float | None) -> _Told:
         member = self._member
@@ -216,6 +239,7 @@ class Ranks:
             rate_scale=member.rate_scale,
             step_share=member.step_share,
             is_non_iid=member.is_non_iid,
+            layout=self._new_layout(),
         )
 
     def _next(self, sharing_s: float) -> int:

@@ -24,7 +24,7 @@ class MembersShare(Sampler[int]):
     def __init__(self, whole: Any, shard: SwarmSampler) -> None:
         self.whole = whole
         self._shard = shard
-        self._passes = 0
+        self._passes = int(getattr(whole, "epoch", 0))  # a loader that is made anew each epoch gets another order
 
     def __len__(self) -> int:
         return len(self.whole)

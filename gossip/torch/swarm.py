@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
+import warnings
 import weakref
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Sequence, Sized
+from contextlib import ExitStack
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -15,35 +18,44 @@ from gossip.errors import SpecError
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.torch.buffers import Buffers
+from gossip.torch.optimizers import OneOrMore, OtherChanges, after_steps, are_proportional, holders, listed, that_steps
 from gossip.torch.parameters import user_model
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.scaled_rate import ScaledRate, require_rates
 
+BUFFERS_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
+
 _left: weakref.WeakKeyDictionary[nn.Module, SavedMember] = weakref.WeakKeyDictionary()  # unfinished swarms, as whom
 _joined: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # models that are in a swarm
 
 
-def that_steps(optimizer: Optimizer) -> Optimizer:
-    """The optimizer whose `step` is called: SAM has two steps of other names, which call that of its base optimizer."""
-    while isinstance(base := getattr(optimizer, "base_optimizer", None), Optimizer):
-        optimizer = base
-    return optimizer
+@dataclass(frozen=True, slots=True)
+class CountedByCaller:
+    """Optimizers whose steps do not count by themselves: the caller calls `swarm.step`."""
+
+    optimizers: Sequence[Optimizer]
 
 
-def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Any:
-    """Have `call` follow each step of the optimizer, which may be compiled. Returns a handle with `remove`."""
-    hook = torch.compiler.disable(lambda *_: call())  # else torch.compile traces into it, and warns of what it finds
-    return that_steps(optimizer).register_step_post_hook(hook)
+def follow_steps(swarm: Any, optimizers: Sequence[Optimizer], counts: bool, hooks: ExitStack) -> None:
+    """Scale the optimizers' learning rates, and count the steps of the last one, until `hooks` is closed.
 
+    swarm: a Swarm, or Ranks.
+    """
 
-def rate_factor(swarm: Any) -> float:
-    """What the learning rate of the next step is multiplied by. swarm: a Swarm, or Ranks."""
-    return float((swarm.rate_scale if swarm.scales_rate else 1.0) * swarm.step_share)
+    def factor() -> float:
+        return float((swarm.rate_scale if swarm.scales_rate else 1.0) * swarm.step_share)
+
+    if swarm.scales_rate or are_proportional(optimizers):
+        for each in optimizers:
+            hooks.callback(ScaledRate(that_steps(each), factor).remove)
+    if counts:
+        hooks.callback(after_steps(optimizers[-1], swarm.step).remove)
 
 
 class Swarm(LoopMember):
-    """A PyTorch model among its peers. Each step of its optimizer counts by itself.
+    """A PyTorch model among its peers. Each step of its optimizer counts by itself; of several, those of the last.
 
     model, optimizer: the user's own, without what wraps them.
     """
@@ -51,7 +63,7 @@ class Swarm(LoopMember):
     def __init__(
         self,
         model: nn.Module,
-        optimizer: Optimizer,
+        optimizer: OneOrMore,
         options: LoopOptions,
         steps: int,
         name: str,
@@ -59,38 +71,57 @@ class Swarm(LoopMember):
         counts_steps: bool = True,
         scaling: str = "none",
         renormalise: bool = True,
+        *,
+        shared_buffers: Sequence[str] = (),
+        is_rank: bool = False,
     ) -> None:
-        """counts_steps: False where the caller counts the steps, scales their learning rate, and renormalises."""
+        """counts_steps: False where the caller does. is_rank: the caller also scales learning rates."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
-        stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
-        trained = {id(each) for each in model.parameters() if each.requires_grad}
-        if trained and trained.isdisjoint(stepped):
+        optimizers = listed(optimizer)
+        trained = {each for each in model.parameters() if each.requires_grad}
+        if trained and trained.isdisjoint(holders(optimizers)):
             raise SpecError(
                 "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
                 "expected one of model.parameters(), made after the model"
             )
         self.model, self.optimizer = model, optimizer
-        if scaling == "members":
-            require_rates(that_steps(optimizer))
-        own = user_model(model, optimizer, loss)
-        super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
-        self._scaled: ScaledRate | None = None
-        if self.scales_rate:
-            try:
-                require_rates(that_steps(optimizer))  # a joiner learns only now that its swarm scales
-            except SpecError:
-                self._node.stop("it could not join")
-                raise
-        if counts_steps and (self.scales_rate or own.shortens_steps):
-            self._scaled = ScaledRate(that_steps(optimizer), lambda: rate_factor(self))
+        for each in optimizers if scaling == "members" else ():
+            require_rates(that_steps(each))
+        self._buffers, self._buffers_at = Buffers(model, shared_buffers), 0.0
+        with ExitStack() as hooks, ExitStack() as on_failure:
+            changes = OtherChanges(model, optimizers)
+            hooks.callback(changes.remove)
+            own = user_model(model, optimizers, loss, changes.has_happened, shared_buffers)
+            super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
+            on_failure.callback(self._node.stop, "it could not join")
+            for each in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
+                require_rates(that_steps(each))
+            self._compare_buffers()
+            if not is_rank:
+                follow_steps(self, optimizers, counts_steps, hooks)
+            on_failure.pop_all()
+            self._hooks = hooks.pop_all()
         self._renormalisation, self._renormalises = Renormalisation(model), renormalise
         _joined.add(model)
-        self._hook = after_steps(optimizer, self.step) if counts_steps else None
 
     def step(self) -> None:
         super().step()
         self._renormalisation.switch(self._renormalises and self.is_non_iid)
+        self._compare_buffers()
+
+    def catch_up(self, patience_s: float) -> None:
+        super().catch_up(patience_s)
+        self._compare_buffers()
+
+    def _compare_buffers(self) -> None:
+        if (now := time.monotonic()) < self._buffers_at:
+            return
+        self._buffers_at = now + BUFFERS_EVERY_S
+        if ours := self._buffers.sketch():
+            self._node.tell(buffer_sketch=ours)
+            if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
+                warnings.warn(news, stacklevel=4)
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, for a DataLoader."""
@@ -99,10 +130,7 @@ class Swarm(LoopMember):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-        if self._scaled is not None:
-            self._scaled.remove()
+        self._hooks.close()
         self._renormalisation.switch(False)
         _joined.discard(self.model)
         super().__exit__(kind, error, trace)

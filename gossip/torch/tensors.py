@@ -130,7 +130,7 @@ class Tensors:
         device = own[0].device
         copying = self._streams.setdefault(device, torch.cuda.Stream(device))
         stepping = torch.cuda.current_stream(device)
-        upload = torch.empty(given.shape, pin_memory=True).copy_(given)
+        upload = _pinned_like(given).copy_(given)
         with torch.cuda.stream(copying):
             change = upload.to(device, non_blocking=True)
         stepping.wait_stream(copying)
@@ -142,7 +142,7 @@ class Tensors:
         _bound(sums, [self._least(part) for part in self._parts[piece]])
         for part, total in zip(own, sums, strict=True):
             part.copy_(total)
-        download = torch.empty(given.shape, pin_memory=True)
+        download = _pinned_like(given)
         copying.wait_stream(stepping)
         with torch.cuda.stream(copying):
             download.copy_(exact, non_blocking=True)
@@ -151,8 +151,16 @@ class Tensors:
         return _UnderWay([download], own[0].dtype, event)
 
     def _own(self, piece: int) -> list[torch.Tensor]:
-        """The parts of the user's tensors that lie in this piece. To be used without gradients."""
-        return [part.of(self._tensors[part.tensor]) for part in self._parts[piece]]
+        """The parts of the user's tensors that lie in this piece.
+
+        Autograd does not see changes to them: between two optimizers' steps, a graph may still wait for its backward.
+        """
+        return [part.of(self._tensors[part.tensor].data) for part in self._parts[piece]]
+
+
+def _pinned_like(given: torch.Tensor) -> torch.Tensor:
+    """In the CPU's memory and of float32, whatever the user has made PyTorch's default device and type."""
+    return torch.empty(given.shape, dtype=torch.float32, device="cpu", pin_memory=True)
 
 
 def _bound(sums: Sequence[torch.Tensor], limits: Sequence[torch.Tensor | None]) -> None:

@@ -8,6 +8,7 @@ import queue
 import socket
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -305,7 +306,22 @@ def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path) -> None:
             given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
             with LoopMember(model(own), given, 0, "b") as other:
                 assert own.w.mean() == pytest.approx(4.0, abs=0.2)
-                assert other._node.mean_with(np.zeros(768, np.float32), 30.0)[0] == pytest.approx(2.0, abs=0.1)
+                assert other._node.mean_with(np.zeros(768, np.float32), 30.0)[0][0] == pytest.approx(2.0, abs=0.1)
+
+
+def test_the_mean_says_when_it_reaches_nobody(tmp_path: Path) -> None:
+    """The other member only dials out, as behind NAT. A member that is alone holds the mean of all."""
+    with LoopMember(model(Weights()), options(tmp_path / "a"), 10**6, "a") as first:
+        with warnings.catch_warnings(action="error"), first.mean() as models:
+            assert models == 1
+        given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b")
+        with LoopMember(model(Weights()), given, 0, "b"):
+            wait_until(lambda: first.members == 2)
+            with (
+                pytest.warns(match="could not reach 1 of the 2 members.*own parameters") as said,
+                first.mean() as models,
+            ):
+                assert models == 1 and said[0].filename == __file__
 
 
 def test_steps_are_a_whole_number(tmp_path: Path) -> None:
@@ -419,7 +435,8 @@ def test_the_members_mean_can_be_evaluated(tmp_path: Path) -> None:
         weights[value].w[:] = value + np.linspace(0, 1, 20_000)
         member.catch_up(1.0)
     own = weights[0].w.copy()
-    with first.mean():
+    with first.mean() as models:
+        assert models == 3
         assert np.abs(weights[0].w - 1.0 - np.linspace(0, 1, 20_000)).max() < 0.03
     assert np.array_equal(weights[0].w, own), "it goes on from its own"
     others[0].log(loss=0.25)
@@ -568,6 +585,26 @@ def test_peers_see_a_shortened_step_in_full_and_the_model_gets_the_rest(shortens
     loop.count(), loop.refresh(), loop.advance(), loop.refresh()
     assert loop.short_steps.share == 1.0
     assert weights.w == pytest.approx(loop.x)
+
+
+def test_a_change_that_is_no_step_is_not_lengthened() -> None:
+    """A checkpoint that is loaded would reach the peers twice as far away. Shared buffers make no steps either."""
+    weights, changes = Weights(size=256), []
+    loop = pulled_loop(
+        weights,
+        shortens_steps=True,
+        has_other_changes=lambda: bool(changes and changes.pop()),
+        shared_buffers=[slice(250, 256)],
+    )
+    before = loop.x.copy()
+    weights.w += np.float32(1.0)
+    loop.refresh()
+    assert loop.x - before == pytest.approx([2.0] * 250 + [1.0] * 6)
+    before = loop.x.copy()
+    weights.w += np.float32(10.0)
+    changes.append(True)
+    loop.refresh()
+    assert loop.x - before == pytest.approx(10.0) and loop.short_steps.share == 1.0
 
 
 @pytest.mark.parametrize("copies", [ExternalTrainer._copy_some, ExternalTrainer.refresh])

@@ -30,6 +30,7 @@ BODY_BYTES_MAX = 1 << 20
 # can take: so many bodies. When the queue is full, `send` returns False. 32 lets a burst of small messages through.
 QUEUE_MESSAGES = 32
 CHUNKS_MAX = 100_000  # of a data set
+UNFROZEN_BYTES_MAX, FROZEN_SKETCH_BYTES_MAX, BUFFER_SKETCH_BYTES_MAX = 64, 17, 96  # in a status
 PIECE_BYTES = 1 << 15  # of a chunk, in one payload: an exchange that waits behind it loses 26 ms at 10 mbit/s
 SHARED_BYTES_MAX = 16 << 20  # of the samples that a member shares
 SHARED_MAX = 224  # members that share samples
@@ -132,9 +133,19 @@ class Status:
     is_clearly_non_iid: bool = False  # by this member's own updates (non_iid_reports.py)
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
     cooldown_from: int = 0  # the share of the run's limit at which its cooldown began, in COOLDOWN_UNITS; 0 before
+    # Of a user's own model: which frozen parameters it exchanges by now, the others (loop/frozen_part.py), its buffers.
+    unfrozen: bytes = b""
+    frozen_sketch: bytes = b""
+    buffer_sketch: bytes = b""
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
+        _require(
+            len(self.unfrozen) <= UNFROZEN_BYTES_MAX
+            and len(self.frozen_sketch) <= FROZEN_SKETCH_BYTES_MAX
+            and len(self.buffer_sketch) <= BUFFER_SKETCH_BYTES_MAX,
+            "the description of a model is too long",
+        )
         counts = (
             self.sequence,
             self.step,

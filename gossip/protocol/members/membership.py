@@ -130,7 +130,9 @@ class Membership:
 
     def sample(self, count: int) -> Members:
         """The reply to a MembersRequest: our own record, then up to `count` others, living ones first."""
-        count = min(count, MEMBERS_WITH_SCORES_MAX - 1) if self.status.scores else count
+        own = self.status
+        is_long = own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch
+        count = min(count, MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
         others = sorted(self.members.values(), key=lambda member: (member.state, member.key))
         living = [member for member in others if member.is_alive]
         if len(living) > count:

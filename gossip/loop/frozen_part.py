@@ -1,0 +1,64 @@
+"""The parameters that were frozen when a swarm began: which of them are trained by now, and whether the rest agree.
+
+A swarm's experiment describes the model as it was then, and never changes. A member that unfreezes parameters starts
+its node again with a longer vector, and says in its status which ones it has added. The others do the same at their
+next step, whether or not they train these parameters yet. Until then the headers of their payloads differ, so nothing
+is mixed between vectors of different layouts. Parameters that are frozen again stay in the vector.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from gossip.loop.sketches import are_near
+from gossip.protocol.interface.messages import Status
+
+DIGEST = "frozen parameters "  # begins the last line of a model's description, if it has any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrozenPart:
+    """Masks have a bit for each of these tensors, or for each few of them where they are very many.
+
+    unfrozen: those that are exchanged. possible: those that can be. thawed: returns the others that are trained now.
+    sketch: of all that are not exchanged. has_float16: among these; no digest survives rounding to that type.
+    """
+
+    unfrozen: int = 0
+    possible: int = 0
+    thawed: Callable[[], int] = lambda: 0
+    sketch: bytes = b""
+    has_float16: bool = False
+
+    @property
+    def layout(self) -> int:
+        """A 64-bit number for the headers of payloads: 0 while nothing is unfrozen."""
+        return zlib.crc32(mask_bytes(self.unfrozen)) << 32
+
+    def told(self) -> dict[str, bytes]:
+        """Fields of this member's status."""
+        sketch = bytes([self.has_float16]) + self.sketch if self.sketch else b""
+        return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
+
+    def is_in_step_with(self, other: Status) -> bool:
+        """Whether that member's vector has the same layout."""
+        return other.unfrozen == mask_bytes(self.unfrozen)
+
+    def wanted(self, others: Sequence[Status]) -> int:
+        """The mask of all that this member or another one exchanges."""
+        found = self.unfrozen
+        for other in others:
+            found |= int.from_bytes(other.unfrozen, "little") & self.possible
+        return found
+
+    def excuses_digest(self, others: Sequence[Status]) -> bool:
+        """Whether these are the swarm's parameters, though they are not described as they were when it began."""
+        told = [other.frozen_sketch for other in others if self.is_in_step_with(other)]
+        has_reason = bool(self.unfrozen) or self.has_float16 or any(each.startswith(b"\1") for each in told)
+        return has_reason and (not told or any(are_near(self.sketch, each[1:]) for each in told))
+
+
+def mask_bytes(mask: int) -> bytes:
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")

@@ -1,0 +1,87 @@
+"""What the callbacks for Hugging Face's Trainer and for Lightning share: their swarm, and schedules that follow it."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import warnings
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from gossip.torch.sharding import shard_loader
+from gossip.torch.swarm import Swarm
+
+
+def follow(schedule: Any, progress: float, steps: int) -> None:
+    """Bring a schedule of so many steps to the swarm's place in its run, if it is not as far yet.
+
+    Its trainer goes on to step it: so it stays one step short of its end, beyond which some fail and others rise again.
+    """
+    while hasattr(schedule, "scheduler"):  # as Accelerate wraps it
+        schedule = schedule.scheduler
+    if not isinstance(schedule, LRScheduler) or isinstance(schedule, ReduceLROnPlateau):
+        return
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that the optimizer has made no step: a latecomer's has not
+        while schedule.last_epoch < int(progress * steps + 1e-6):
+            schedule.step()
+    schedule.last_epoch = min(schedule.last_epoch, max(0, steps - 1))
+
+
+class Membership:
+    """The swarm that a trainer is in while it trains. Its methods may be called when it is in none."""
+
+    def __init__(self) -> None:
+        self.swarm: Swarm | None = None
+        self._undo: list[Callable[[], None]] = []
+        self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
+        self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy, such as that in a process which Lightning spawns, is in no swarm."""
+        return Membership, ()
+
+    def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
+        self.swarm = swarm
+        self.shard(loaders)
+
+    def shard(self, loaders: Iterable[Any]) -> None:
+        """Divide the data of these loaders among the members, instead of those before."""
+        while self._undo:
+            self._undo.pop()()
+        if self.swarm is not None:
+            self._undo = [shard_loader(loader, self.swarm.sampler) for loader in loaders]
+
+    def show_mean(self) -> None:
+        """The model holds the members' mean until `train_on`, for what the trainer evaluates and saves meanwhile."""
+        if self.swarm is not None and self._mean is None:
+            self._mean = contextlib.ExitStack()
+            self._mean.enter_context(self.swarm.mean())
+
+    def train_on(self) -> None:
+        if self._mean is not None:
+            self._mean.close()
+            self._mean = None
+
+    def forget_own(self) -> None:
+        """The trainer has loaded another model, which stays."""
+        self._mean = None
+
+    def figures(self) -> dict[str, float]:
+        """For the trainer's loggers."""
+        if self.swarm is None:
+            return {}
+        losses = [record["loss"] for record in self.swarm.status() if record["loss"] and record["state"] == "alive"]
+        loss = {"swarm/loss": sum(losses) / len(losses)} if losses else {}
+        return {"swarm/members": float(self.swarm.members), "swarm/progress": self.swarm.progress, **loss}
+
+    def leave(self, error: type[BaseException] | None = None) -> None:
+        """error: what has ended the loop, or would have the model stay as it is; else it gets the swarm's."""
+        with self._lock:  # to the end: who joins again has to wait until this member has left
+            self.train_on()
+            self.shard([])
+            swarm, self.swarm = self.swarm, None
+            if swarm is not None:
+                swarm.__exit__(error, None, None)

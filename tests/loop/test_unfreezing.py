@@ -1,0 +1,83 @@
+"""Members start their nodes again with a longer vector when one of them unfreezes parameters: here plain NumPy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossip.loop import member as members
+from gossip.loop.external_trainer import UserModel
+from gossip.loop.frozen_part import FrozenPart
+from gossip.loop.member import LoopMember
+from gossip.loop.sketches import are_near, sketch
+from tests.loop.numbers import Weights, model, options
+
+
+class Network:
+    """Of its 1,400 numbers the second half is frozen at first."""
+
+    def __init__(self) -> None:
+        self.w, self.is_thawed = np.ones(1_400, np.float32), False
+
+    def exchanged(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
+        weights = Weights(1_400 if unfrozen else 700)
+        weights.w = self.w[: weights.size]
+        frozen = FrozenPart(unfrozen=unfrozen, possible=1, thawed=lambda: int(self.is_thawed))
+        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, remade=self.exchanged)
+
+
+def step_until(is_so: Callable[[], bool], *both: LoopMember) -> None:
+    deadline = time.monotonic() + 30
+
+    def train(member: LoopMember) -> None:
+        while not is_so():
+            assert time.monotonic() < deadline
+            member.step()
+            time.sleep(0.005)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, both))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("listen", ["tcp://127.0.0.1:0", "none"])
+@pytest.mark.parametrize("who", [(0,), (1,), (0, 1)])
+def test_members_find_each_other_again(tmp_path: Path, listen: str, who: tuple[int, ...]) -> None:
+    """Also where both unfreeze in the same step, and where the second one only dials out, as behind NAT."""
+    networks = Network(), Network()
+    with LoopMember(networks[0].exchanged(), options(tmp_path / "a"), 10**7, "a") as first:
+        given = replace(options(tmp_path / "b", first.ticket), listen=listen)
+        with LoopMember(networks[1].exchanged(), given, 0, "b") as other:
+            step_until(lambda: first.members == other.members == 2, first, other)
+            networks[who[0]].w[700:] += 0.01
+            for number in who:
+                networks[number].is_thawed = True
+            step_until(lambda: all(abs(each.w[700:].mean() - 1.005) < 0.002 for each in networks), first, other)
+
+
+@pytest.mark.slow
+def test_a_member_that_does_not_follow_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As one of version 0.3.0 would not."""
+    monkeypatch.setattr(members, "OUT_OF_STEP_S", 0.5)
+    network = Network()
+    with (
+        LoopMember(network.exchanged(), options(tmp_path / "a"), 10**7, "a") as first,
+        LoopMember(Network().exchanged(), options(tmp_path / "b", first.ticket), 0, "b"),
+        pytest.warns(match="another member has exchanged nothing") as said,
+    ):
+        network.is_thawed = True
+        step_until(lambda: len(said) > 0, first)
+
+
+def test_a_sketch_survives_rounding_but_no_other_change() -> None:
+    numbers = np.random.default_rng(1).normal(0, 0.05, 1024).astype(np.float32)
+    ours = sketch([numbers], 6)
+    assert are_near(ours, sketch([numbers.astype(np.float16).astype(np.float32)], 6))
+    for other in numbers[::-1], 1.1 * numbers, numbers + 0.01:
+        assert not are_near(ours, sketch([other], 6))

@@ -1,0 +1,249 @@
+"""Loops that unfreeze layers, have several optimizers, or keep buffers. Skipped where PyTorch is not installed."""
+
+from __future__ import annotations
+
+import threading
+import time
+import warnings
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+import gossip.torch as swarms  # noqa: E402
+from gossip.errors import GossipError  # noqa: E402
+from gossip.loop.mirror import Mirror  # noqa: E402
+from gossip.torch import ranks, tensors  # noqa: E402
+from gossip.torch.optimizers import OtherChanges  # noqa: E402
+from gossip.torch.parameters import user_model  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+nn = torch.nn
+X = torch.rand(64, 8, generator=torch.Generator().manual_seed(1))
+Y = X[:, :1] * X[:, 1:2] * 4
+
+
+def pretrained(seed: int = 1) -> Any:
+    """Layers 0 and 2 are frozen."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
+    model[:4].requires_grad_(False)
+    return model
+
+
+def adam(model: Any) -> Any:
+    return torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=0.003)
+
+
+def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **more: Any) -> Any:
+    place = {"listen": "tcp://127.0.0.1:0", "folder": folder}
+    return swarms.join(model, optimizer or adam(model), ticket, steps=steps, **place, **more)
+
+
+def step(swarm: Any) -> None:
+    (swarm.model(X) - Y).square().mean().backward()
+    swarm.optimizer.step()
+    swarm.optimizer.zero_grad()
+    time.sleep(0.003)
+
+
+def unfreeze(swarm: Any, layer: int) -> None:
+    swarm.optimizer.add_param_group({"params": swarm.model[layer].requires_grad_(True).parameters()})
+
+
+def step_until(is_so: Callable[[], Any], *members: Any) -> None:
+    deadline = time.monotonic() + 60
+    while not is_so():
+        assert time.monotonic() < deadline
+        for member in members:
+            step(member)
+
+
+def distance(one: Any, other: Any) -> float:
+    return float((one.weight - other.weight).detach().abs().max())
+
+
+def test_members_unfreeze_at_different_moments_or_never(tmp_path: Path) -> None:
+    """All end with one model, and the layer that nobody unfreezes stays as it was."""
+    first = join(pretrained(), tmp_path / "0", steps=1_200)
+    members = [first, *(join(pretrained(), tmp_path / name, first.ticket) for name in "12")]
+    start = threading.Barrier(3)
+
+    def train(swarm: Any, unfreezes_at: float) -> None:
+        start.wait()
+        with swarm:
+            while not swarm.is_over:
+                if swarm.progress >= unfreezes_at and not swarm.model[2].weight.requires_grad:
+                    unfreeze(swarm, 2)
+                step(swarm)
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(train, members, (0.1, 0.3, 2.0)))
+    before = pretrained()
+    for member in members:
+        moved = distance(member.model[2], before[2])
+        assert moved > 0.05 and distance(member.model[2], first.model[2]) < 0.1 * moved
+        assert distance(member.model[0], before[0]) == 0
+        member.optimizer.state_dict()
+
+
+def test_latecomers_and_saved_members_get_what_was_unfrozen(tmp_path: Path) -> None:
+    """Whether their layer is still frozen, is unfrozen already, or comes from a checkpoint."""
+    with join(pretrained(), tmp_path / "a") as first:
+        unfreeze(first, 2)
+        step_until(lambda: distance(first.model[2], pretrained()[2]) > 0.1, first)
+        first.catch_up(1.0)
+        thawed, restored = pretrained(), pretrained()
+        thawed[2].requires_grad_(True)
+        restored.load_state_dict(first.model.state_dict())
+        for name, model in ("b", pretrained()), ("c", thawed), ("d", restored):
+            with join(model, tmp_path / name, first.ticket) as late:
+                assert distance(model[2], first.model[2]) < 0.05
+                with late.mean() as models:
+                    assert models == 2
+        with pytest.raises(GossipError, match="not the swarm's: ours has frozen parameters"):
+            join(pretrained(seed=2), tmp_path / "e", first.ticket)
+        swarms.save(tmp_path / "run.pt", first)
+    with join(first.model, tmp_path / "a", optimizer=first.optimizer) as again:
+        assert again.key == first.key, "a notebook's cell that runs again"
+    member = swarms.load(tmp_path / "run.pt", first.model, first.optimizer)
+    with join(first.model, tmp_path / "a", member, first.optimizer) as again:
+        assert again.key == first.key and again.layout == first.layout
+
+
+def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
+    """It would make all the others exchange their backbones."""
+    with join(pretrained(), tmp_path / "a") as first, pytest.raises(GossipError, match=r"ours has 0\.weight"):
+        join(pretrained().requires_grad_(True), tmp_path / "b", first.ticket)
+
+
+def test_a_model_describes_itself_as_in_earlier_versions() -> None:
+    """Their members and saved loops compare these lines."""
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    model.register_buffer("waves", torch.ones(3))
+    model[0].weight.data, model[0].bias.data = torch.tensor([[0.1, 0.2], [0.3, 0.4]]), torch.tensor([0.5, 0.6])
+    model[0].requires_grad_(False)
+    assert user_model(model, adam(model)).names == (
+        "1.weight 2", "1.bias 2", "1.running_mean 2", "1.running_var 2", "frozen parameters 8ccdb5935892d0b6",
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("types", [(torch.bfloat16, torch.float16), (torch.float16, torch.float32)])
+def test_a_backbone_in_float16_is_the_same_backbone(tmp_path: Path, types: tuple[Any, Any]) -> None:
+    def kept_as(dtype: Any, seed: int = 1) -> Any:
+        model = pretrained(seed)
+        model[:4].to(dtype)
+        return model
+
+    with join(kept_as(types[0]), tmp_path / "a") as first:
+        for _ in range(2):  # and it can come back
+            with join(kept_as(types[1]), tmp_path / "b", first.ticket) as other:
+                assert other.members == 2
+        with pytest.raises(GossipError, match="frozen parameters"):
+            join(kept_as(types[1], seed=2), tmp_path / "c", first.ticket)
+
+
+def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
+    model = pretrained().requires_grad_(True)
+    with join(model, tmp_path / "a", optimizer=adam(model[4])) as swarm:
+        step(swarm)
+        swarms.save(tmp_path / "run.pt", swarm)
+    assert len(swarm.optimizer.state_dict()["state"]) == 2
+
+
+def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None:
+    """A step of one that is not shortened would reach the peers lengthened."""
+    model = pretrained().requires_grad_(True)
+    both, rates = [adam(model[:4]), adam(model[4])], []
+    with join(model, tmp_path / "a", optimizer=both) as swarm:
+        assert swarm._model.shortens_steps
+        swarm._loop.short_steps.share = 0.5
+        for each in both:
+            each.register_step_pre_hook(lambda own, *_: rates.append(own.param_groups[0]["lr"]))
+        model(X).sum().backward()
+        for each in both:
+            each.step()
+        assert rates == [0.0015, 0.0015] and swarm._loop.steps == 1 and not swarm._loop.short_steps.is_suspended
+        swarms.save(tmp_path / "run.pt", swarm)
+    fresh = [adam(model[:4]), adam(model[4])]
+    swarms.load(tmp_path / "run.pt", model, fresh)
+    assert [len(each.state) for each in fresh] == [4, 2]
+
+
+def test_an_exchange_leaves_a_waiting_backward_pass_valid() -> None:
+    """In a GAN the generator's graph is made before the discriminator's step, and used after it."""
+    model = pretrained().requires_grad_(True)
+    mirror, waiting = Mirror(user_model(model, adam(model)).numbers, 1536), model(X).sum()
+    mirror.copy[:] += 0.001
+    mirror.refresh()
+    waiting.backward()
+
+
+def test_changes_outside_the_optimizers_steps_are_noticed() -> None:
+    model = pretrained()
+    optimizer, unknown = adam(model), adam(model)
+    changes = OtherChanges(model, [optimizer])
+    model(X).sum().backward()
+    for change in (lambda: model.load_state_dict(pretrained(2).state_dict())), unknown.step:
+        optimizer.step()
+        assert not changes.has_happened()
+        change()
+        optimizer.step()
+        assert changes.has_happened()
+
+
+def with_waves(seed: int) -> Any:
+    """And with buffers that may differ: a loss's class weights, a counter, and those of spectral normalisation."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 4)), nn.Linear(4, 1))
+    model[1].loss = nn.CrossEntropyLoss(torch.rand(3))
+    model.register_buffer("count", torch.tensor(seed))
+    model.register_buffer("waves", torch.randn(32, 64))
+    return model
+
+
+def test_buffers_that_differ_are_named_or_shared(tmp_path: Path) -> None:
+    with join(with_waves(1), tmp_path / "a") as first:
+        with pytest.warns(match=r"buffers: waves\. "), join(with_waves(2), tmp_path / "b", first.ticket):
+            pass
+        same = with_waves(3)
+        same.waves = first.model.waves.bfloat16()
+        with (
+            warnings.catch_warnings(record=True, action="always") as said,
+            join(same, tmp_path / "c", first.ticket) as c,
+        ):
+            assert not [each for each in said if "buffers" in str(each.message)]
+            same.waves += 1  # as a moving average does
+            step_until(lambda: any("buffers: waves. " in str(each.message) for each in said), c)
+    shared = {"shared_buffers": ["waves"]}
+    with (
+        join(with_waves(1), tmp_path / "d", **shared) as first,
+        join(with_waves(2), tmp_path / "e", first.ticket, **shared) as other,
+    ):
+        assert torch.allclose(first.model.waves, other.model.waves, atol=0.03)
+    with pytest.raises(GossipError, match="expected a list of names from"):
+        join(with_waves(1), tmp_path / "f", shared_buffers=["count"])
+
+
+def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a card nothing can be pinned, so that one argument is dropped."""
+    empty, given = torch.empty, torch.ones(3)
+    monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **more: empty(*shape, **more))
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        with torch.device("meta"):
+            found = tensors._pinned_like(given)
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert found.is_cpu and found.dtype == torch.float32
+
+
+def test_ranks_send_messages_from_their_models_card() -> None:
+    """The device "meta" stands in for a card."""
+    model = nn.Linear(2, 2, device="meta")
+    assert ranks.message_device(model, "nccl") == torch.device("meta")
+    assert ranks.message_device(model, "gloo") is None

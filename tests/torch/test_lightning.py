@@ -1,0 +1,186 @@
+"""Lightning's ways of training work with the callback as without it. Skipped where Lightning is not installed."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+lightning = pytest.importorskip("lightning")
+
+from gossip.torch import join  # noqa: E402
+from gossip.torch.hooks import lightning_callback  # noqa: E402
+from tests.torch.fork_server import ForkServer  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+X = torch.rand(128, 4, generator=torch.Generator().manual_seed(1))
+LISTEN = "tcp://127.0.0.1:0"
+
+
+class Module(lightning.LightningModule):  # type: ignore[name-defined, misc]
+    """Learns to add, in 16 batches an epoch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(1)
+        self.backbone, self.head = torch.nn.Linear(4, 8), torch.nn.Linear(8, 1)
+        self.seen: dict[int, set[int]] = {}
+
+    def loss(self, x: Any) -> Any:
+        return (self.head(self.backbone(x)).squeeze(1) - x.sum(1)).square().mean()
+
+    def training_step(self, batch: Any, number: int) -> Any:
+        self.seen.setdefault(self.current_epoch, set()).update(batch[0].tolist())
+        return self.loss(batch[1])
+
+    def train_dataloader(self) -> Any:
+        return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.arange(128), X), 8, shuffle=True)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW([each for each in self.parameters() if each.requires_grad], 0.03)
+
+
+def fit(module: Any, *callbacks: Any, **more: Any) -> Any:
+    trainer = lightning.Trainer(
+        accelerator="cpu", callbacks=[*callbacks], logger=False, enable_checkpointing=False, enable_progress_bar=False,
+        enable_model_summary=False, **more,
+    )  # fmt: skip
+    trainer.fit(module)
+    return trainer
+
+
+class Skips(Module):
+    def training_step(self, batch: Any, number: int) -> Any:
+        return None if number % 3 == 0 else super().training_step(batch, number)
+
+
+class ByHand(Module):
+    """Steps two optimizers, a schedule after each batch, and another after each epoch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch: Any, number: int) -> Any:
+        for optimizer in self.optimizers():
+            self.toggle_optimizer(optimizer)
+            optimizer.zero_grad()
+            self.manual_backward(self.loss(batch[1]))
+            optimizer.step()
+            self.untoggle_optimizer(optimizer)
+        self.lr_schedulers()[0].step()
+
+    def on_train_epoch_end(self) -> None:
+        self.lr_schedulers()[1].step()
+
+    def configure_optimizers(self) -> Any:
+        both = [torch.optim.AdamW(self.backbone.parameters(), 0.03), torch.optim.SGD(self.head.parameters(), 0.03, 0.5)]
+        return both, [torch.optim.lr_scheduler.LinearLR(each, 1, 0.1, n) for each, n in zip(both, (64, 4), strict=True)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "length"), [(Skips, {"max_epochs": 4}), (ByHand, {"max_epochs": 4}), (ByHand, {"max_steps": 128})]
+)
+def test_alone_it_trains_the_same_model_as_without_the_callback(tmp_path: Path, kind: Any, length: Any) -> None:
+    plain = fit(kind(), **length)
+    member = fit(kind(), lightning_callback(listen=LISTEN, folder=tmp_path / "run", has_own_data=True), **length)
+    assert member.global_step == plain.global_step
+    assert '"finished"' in (tmp_path / "run" / "run.json").read_text(), "the swarm has made its steps"
+    for ours, theirs in zip(member.model.parameters(), plain.model.parameters(), strict=True):
+        assert torch.allclose(ours, theirs, atol=1e-3)
+    for optimizer in member.optimizers:
+        optimizer.state_dict()
+
+
+def test_schedules_that_the_module_steps_follow_the_swarm(tmp_path: Path) -> None:
+    """The swarm's run is half as long as the trainer's, as it is with two members."""
+    module = ByHand()
+    module.on_train_batch_start = lambda *_: time.sleep(0.03)
+    trainer = fit(module, lightning_callback(listen=LISTEN, folder=tmp_path / "run", steps=32), max_epochs=4)
+    by_steps, by_epochs = (each.scheduler.last_epoch for each in trainer.lr_scheduler_configs)
+    assert trainer.global_step < 110 and by_steps >= 62 and by_epochs >= 3
+
+
+def test_reloaded_loaders_are_divided_too(tmp_path: Path) -> None:
+    other, module = Module(), Module()
+    with join(other, other.configure_optimizers(), steps=10**6, listen=LISTEN, folder=tmp_path / "a") as swarm:
+        callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
+        fit(module, callback, max_epochs=3, reload_dataloaders_every_n_epochs=1)
+    assert len(module.seen[0]) < 100 and module.seen[0] == module.seen[1] == module.seen[2]
+
+
+def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
+    """The other member makes most of the steps, and unfreezes nothing. The trainer's epochs end far earlier."""
+    other, module = Module(), Module()
+    other.backbone.requires_grad_(False)
+    optimizer = other.configure_optimizers()
+    swarm = join(other, optimizer, steps=800, listen=LISTEN, folder=tmp_path / "a")
+    callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
+    turns = threading.Semaphore(0)
+
+    def on_train_batch_start(*_: Any) -> None:
+        turns.release(3)
+        time.sleep(0.01)
+
+    module.on_train_batch_start = on_train_batch_start
+
+    def train() -> None:
+        with swarm:
+            while not swarm.is_over:
+                turns.acquire(timeout=0.3)
+                other.loss(X).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(train)
+        finetuning = lightning.pytorch.callbacks.BackboneFinetuning(25, lambda epoch: 1.0, backbone_initial_lr=0.01)
+        fit(module, finetuning, callback, max_epochs=50)
+        done.result()
+    moved = (module.backbone.weight - Module().backbone.weight).abs().max()
+    assert moved > 0.005 and (module.backbone.weight - other.backbone.weight).abs().max() < 0.2 * moved
+
+
+STRATEGY = """
+import json, sys, time, torch, lightning
+from gossip.torch.hooks import lightning_callback
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.head = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
+    def training_step(self, x, _):
+        time.sleep(0.005)
+        return (self.head(self.backbone(x)).squeeze(1) - x.sum(1)).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.head.parameters(), lr=0.03)
+    def on_train_end(self):
+        both = self.all_gather(self.backbone.weight.detach())
+        assert torch.equal(*both), "one model on both ranks"
+
+if __name__ == "__main__":
+    module = Module()
+    before = module.backbone.weight.detach().clone()
+    callbacks = [lightning.pytorch.callbacks.BackboneFinetuning(1),
+                 lightning_callback(listen="tcp://127.0.0.1:0", folder="run")]
+    lightning.Trainer(
+        accelerator="cpu", strategy=sys.argv[1], devices=2, max_epochs=4, callbacks=callbacks, logger=False,
+        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+    ).fit(module, torch.utils.data.DataLoader(torch.rand(256, 4), 8))
+    print(json.dumps([not torch.equal(module.backbone.weight, before)]), flush=True)
+"""
+# As `python train.py`: spawned processes import the script from its file.
+RUN_FILE = "import os, runpy; runpy.run_path(os.path.abspath('train.py'), run_name='__main__')"
+
+
+@pytest.mark.parametrize("strategy", ["ddp_fork", "ddp_spawn"])
+def test_strategies_that_start_processes(forks: ForkServer, tmp_path: Path, strategy: str) -> None:
+    """ddp_notebook is ddp_fork by another name. The ranks unfreeze their backbone too."""
+    (tmp_path / "train.py").write_text(STRATEGY)
+    assert forks.start(RUN_FILE, tmp_path, strategy).read_json() == [True]
+    assert '"finished"' in (tmp_path / "run" / "run.json").read_text()
