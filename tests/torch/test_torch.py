@@ -18,6 +18,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 import gossip.torch as swarms  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
+from gossip.mixing.second_moments import STEP_MAX  # noqa: E402
 from gossip.net.tickets import parse_ticket  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
@@ -203,7 +204,7 @@ def test_small_changes_add_up_in_parameters_of_few_bits(dtype: Any) -> None:
     assert mirror.copy[:1200].mean() == pytest.approx(1.01, abs=1e-4)
 
 
-def test_no_peer_makes_adams_steps_longer_than_the_learning_rate() -> None:
+def test_no_peer_makes_adams_steps_longer_than_their_bound() -> None:
     """Peers say that there are no gradients, and the second moments follow them as far as the first ones allow."""
     network = model_of(1)
     optimizer = torch.optim.AdamW(network.parameters(), lr=0.01, weight_decay=0.0)
@@ -220,7 +221,7 @@ def test_no_peer_makes_adams_steps_longer_than_the_learning_rate() -> None:
     longest = max(
         float((new.detach() - old).abs().max()) for new, old in zip(network.parameters(), before, strict=True)
     )
-    assert 0.002 < longest < 0.012
+    assert 0.2 < longest / (STEP_MAX * 0.01) < 1.2
     for other in (torch.optim.SGD(network.parameters(), lr=0.1), torch.optim.Adam(network.parameters(), amsgrad=True)):
         assert user_model(network, other).second_moments is None
 
