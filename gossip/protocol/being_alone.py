@@ -1,8 +1,9 @@
 """Keeps a member that is left alone from overwriting the common model with one of its own data.
 
-With non-IID data a few hundred steps without exchanges make a model forget the others' classes. So such a member trains
-only in company. It notices a crash seconds late, and then takes back the steps that it has made since its last
-exchanges. With IID data, and in a user's own loop, which owns its model, a member trains on.
+With non-IID data a few hundred steps without exchanges make a model forget the others' classes. So a member with its
+own data trains only in company. It notices a crash seconds late, and then takes back the steps that it has made since
+its last exchanges. A node with a non-IID shard completes its experiment, and takes them back if it is still alone then.
+With IID data, and in a user's own loop, which owns its model, all steps stay.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
 ALONE_S = 600.0  # that a member waits for another one to come back
-LAUNCHED_ALONE_S = 30.0  # the same for nodes that one launcher has started: somebody waits for its result
 ENDED_WITHIN_S = 60.0  # a member that ended its run longer before our last exchange has not ended everybody's
 CUT_OFF_S = 1.0  # a member that leaves after so long without an exchange may have been alone without knowing it
 
@@ -28,7 +28,6 @@ class BeingAlone:
         self._members = membership.members
         self._has_own_data = settings.holds_out_own
         self._owns_model = not settings.has_own_optimizer
-        self._patience_s = LAUNCHED_ALONE_S if settings.waits_for_others and not self._has_own_data else ALONE_S
         self._is_non_iid = False
         # Does our model hold what others have taught it? A node with a shard may have been started to train by itself,
         # so only exchanges count for it.
@@ -44,6 +43,10 @@ class BeingAlone:
 
     @property
     def must_wait(self) -> bool:
+        return self._has_own_data and self._is_alone
+
+    @property
+    def _is_alone(self) -> bool:
         """Is nobody there to train with? A member that is paused will train as soon as it hears of us."""
         if not self.guards_model:
             return self._has_own_data and not self._members.living
@@ -53,10 +56,10 @@ class BeingAlone:
     def have_others_ended(self) -> bool:
         """Have those that we could train with ended the run? Then it is over, whatever our own clock says."""
         ended = (member for key in self._members.enders if has_ended(member := self._members[key]))
-        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self.must_wait
+        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self._is_alone
 
     def on_steps(self, done: ev.StepsDone) -> None:
-        if not self.must_wait:  # without exchanges the trainer cannot tell
+        if not self._is_alone:  # without exchanges the trainer cannot tell
             self._is_non_iid = done.is_non_iid
 
     def on_averaged(self, now: float) -> None:
@@ -78,7 +81,7 @@ class BeingAlone:
         return []
 
     def has_waited_enough(self, now: float) -> bool:
-        return self._since is not None and now > self._since + self._patience_s
+        return self._since is not None and now > self._since + ALONE_S
 
     def keep_common_model(self) -> list[ev.Effect]:
         """Takes back our steps since the last exchanges. Training must have stopped."""

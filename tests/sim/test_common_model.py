@@ -78,7 +78,9 @@ def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: boo
     members.swarm.run(4)
     before = members.accuracy("a", of_mean=True)
     members.swarm.kill("b")
-    if event == "crash":
+    if not is_own:
+        assert members.swarm.run(15, lambda: not members.swarm.alive()), "an experiment comes to its end"
+    elif event == "crash":
         members.swarm.run(10)
         assert members.swarm.nodes["a"].node.phase == Phase.PAUSED and members.swarm.nodes["a"].said("alone")
     else:
