@@ -267,8 +267,8 @@ class RetentionConfig:
     probability_max: float = 0.2
     probability_sum_max: float = 0.4
     # The gradient of its bias where that probability is off by 100 %. Higher: the bias follows single batches. Lower: a
-    # short run ends before it is right.
-    bias_gain: float = 0.05
+    # short run ends before it is right; with 0.05, 24 % of the absent pictures were recognised instead of 66 %.
+    bias_gain: float = 0.3
     check_every_steps: int = 8  # a check costs a third of a step
     # The moving average of which snapshots are taken. A higher weight: it varies more with the last partner. Lower: it
     # lacks what was learnt last.

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from gossip.errors import GossipError
-from gossip.live.status import _claimed, _node, _swarm, current_report, names_in, report_past
+from gossip.live.status import _absent, _claimed, _node, _swarm, current_report, names_in, report_past
 from gossip.net.client import Seen
 from gossip.net.member_names import Claim
 from gossip.protocol.interface.messages import Phase, State, Status, Update
@@ -65,6 +65,12 @@ def test_a_member_is_as_old_as_its_own_clock_says() -> None:
     assert _node(seen(A, told_by=B, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(7.0, abs=0.2)
     assert _node(seen(A, told_by=A, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(0.0, abs=0.2)
     assert _node(seen(A), {A.hex()[:8]: "n0"}, 0.0)["name"] == "n0"
+
+
+def test_classes_are_absent_only_where_all_members_have_told_all_of_theirs(experiment: Experiment) -> None:
+    told = seen(accuracy=0.9, scores=tuple((label, 1, 1) for label in range(1, 10)))
+    assert _absent([told], experiment) == [experiment.recipe.classes[0]]
+    assert _absent([told, seen(B)], experiment) == [], "a newcomer may have it"
 
 
 def test_a_folder_remembers(experiment: Experiment, tmp_path: Path) -> None:

@@ -29,12 +29,15 @@ def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path
     helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)  # trains on what these two share
     for node in (founder, *joined, helper):
         node.wait_for("status", 60.0, lambda event: event["step"] > 100 and event["members"] == 4)
+    swarm = start("status", founder.run, "--json").result()["swarm"]
+    assert (swarm["accuracy_of"], swarm["absent_classes"]) == ("own_copies", [])
     assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
     results = [node.result(60.0) for node in (founder, *joined, helper)]
     assert "left out, since the swarm does not have their class: 5 (brown)" in joined[0].out.read_text()
     for result in results:
         assert result["outcome"] == "finished"
         assert {*result["by_class"]} == {"red", "green", "blue", "grey"}
+        assert (result["accuracy_of"], result["untested"]) == ("common_model", {})
         assert result["accuracy"] == results[0]["accuracy"] > 0.85
     kept = tmp_path / "again"
     seen = start("predict", tmp_path / "greys", draw(kept, {"red": 1}) / "red" / "IMG_0.png", "--json", **env)
