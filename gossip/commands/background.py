@@ -59,8 +59,8 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
     """Stop a node on this machine, and print how it ended. given: as for `the_running_node`. Raises GossipError."""
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
     from gossip.errors import GossipError
-    from gossip.history import accuracy_note, has_model
     from gossip.observe import strict_json
+    from gossip.runs.node_result import accuracy_note, has_model
 
     run = the_running_node(given)
     shown = shlex.quote(_shown(run.path))

@@ -331,9 +331,9 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
     """
     from gossip.deploy.ssh.collecting import accuracy_of, has_gone_on, result_of
     from gossip.deploy.ssh.status_table import refuse_failures
-    from gossip.history import accuracy_note
     from gossip.observe import strict_json
     from gossip.runs.class_report import class_lines, score_to_rank
+    from gossip.runs.node_result import accuracy_note
     from gossip.ui.streams import printable
 
     operations = _open(_state(name))

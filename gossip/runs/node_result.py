@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from gossip.history import has_model
+from gossip.history import accuracy_note, has_model
 from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.scores import Scores
 from gossip.runs.class_report import class_report
 
-__all__ = ["has_model", "node_result", "over_everybodys", "with_own_data"]
+__all__ = ["accuracy_note", "has_model", "node_result", "over_everybodys", "with_own_data"]
 
 
 def node_result(
