@@ -27,9 +27,10 @@ class Buffers:
         """shared: names of buffers that are exchanged."""
         self._model = model
         kinds: dict[str, list[str]] = {}
+        modules = dict(model.named_modules())
         for name, buffer in model.named_buffers():
             is_counter = buffer.numel() == 1 and not buffer.is_floating_point()
-            owner = model.get_submodule(name.rpartition(".")[0])
+            owner = modules[name.rpartition(".")[0]]
             is_exchanged = name.endswith(STATISTICS) or name in shared
             if not (is_exchanged or is_counter or HARMLESS.search(name) or _only_measures(owner)):
                 kinds.setdefault(re.sub(r"[0-9]+", "#", name), []).append(name)

@@ -55,7 +55,7 @@ class OtherChanges:
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        self._parameters = list(model.parameters())
+        self._parameters = [each for each in model.parameters() if not each.is_inference()]  # those have no count
         self._count, self._has_seen = self._changes(), False
         before = torch.compiler.disable(lambda *_: self._look())
         self._hooks = [that_steps(each).register_step_pre_hook(before) for each in optimizers]

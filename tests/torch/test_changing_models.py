@@ -229,6 +229,17 @@ def test_buffers_that_differ_are_named_or_shared(tmp_path: Path) -> None:
         join(with_waves(1), tmp_path / "f", shared_buffers=["count"])
 
 
+def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> None:
+    model = pretrained()
+    with torch.inference_mode():
+        model[0] = nn.Linear(8, 32).requires_grad_(False)
+    kinds = torch.eye(3).bool(), torch.eye(3).to_sparse(), torch.ones(3) * 1j, torch.full((2,), -torch.inf), X[:0]
+    for number, buffer in enumerate(kinds):
+        model.register_buffer("b" * (1 + number), buffer)
+    with warnings.catch_warnings(action="error"), join(model, tmp_path / "a") as swarm:
+        swarm.optimizer.step()
+
+
 def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a card nothing can be pinned, so that one argument is dropped."""
     empty, given = torch.empty, torch.ones(3)
