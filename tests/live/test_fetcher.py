@@ -124,5 +124,5 @@ def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
         return [*unrelated(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
 
     transport: Any = ScriptedTransport(answer)
-    mean = mean_with(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], 5.0)
-    assert mean == pytest.approx(2.0, abs=0.05)
+    mean, models = mean_with(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], 5.0)
+    assert models == 2 and mean == pytest.approx(2.0, abs=0.05)
