@@ -47,7 +47,7 @@ class VolunteerStatus:
             case "over":
                 return f'"{self.title}" is over: thank you'
             case _:
-                return f"paused until {self.until}: {self.why}"
+                return f"rests until {self.until}: {self.why}"
 
     def _added(self) -> str:
         if not self.samples:

@@ -221,7 +221,7 @@ class Supervisor:
             next_s = min(self._failures[each.id][1] for each in known) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self._address):
-            self._wait("no run there is open to this machine now")
+            self._wait("no training there is open to this machine now")
         else:
             if self._before is None:
                 self._console.show(VolunteerStatus(state="over", title=found[0].title))

@@ -21,7 +21,7 @@ def test_it_says_what_for_whom_and_how_much() -> None:
     pause = VolunteerStatus(
         state="resting", title="Bears", samples=1, exchanges=1, why="this machine is on battery", until="x"
     )
-    assert pause.line() == 'paused until x: this machine is on battery; added 1 sample and 1 exchange to "Bears"'
+    assert pause.line() == 'rests until x: this machine is on battery; added 1 sample and 1 exchange to "Bears"'
     assert VolunteerStatus().line() == "searching for a run that this machine can help"
 
 
@@ -41,7 +41,7 @@ def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[
     console.close()
     shown = capsys.readouterr()
     assert (
-        shown.out == 'training "Bears?[2J" with 1 other\npaused until 22:00: it is late\n'
+        shown.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n'
         and shown.err == "a message\n"
     )
 
