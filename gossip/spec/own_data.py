@@ -43,6 +43,9 @@ WEIGHT_DECAY = 0.003
 # would only blur the class's boundary (analysis/bench/skewed.py).
 WEIGHT_DECAY_OF_RARE, RARE_ROWS_PER_FEATURE = 0.03, 25
 FEW_CLASSES = 10
+# Samples of the smallest class from which weights pay where no class has the majority. With fewer they only add noise:
+# the glass table loses several points (analysis/bench/tables.py).
+WEIGHTED_WITHOUT_MAJORITY_FROM = 20
 SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
 SIDE_LEAST = 9  # smaller ones cannot be halved twice and then take a 3 by 3 convolution
 
@@ -200,7 +203,10 @@ def _against_skew(data: Prepared) -> dict[str, Any]:
     if not needs_weights(samples):
         return {}
     rarest = min(count for count in samples if count >= WEIGHTED_FROM)
-    is_rare = data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
+    has_majority = 2 * max(samples) > sum(samples)
+    if not has_majority and rarest < WEIGHTED_WITHOUT_MAJORITY_FROM:
+        return {}
+    is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # With many classes a model needs its weights to tell them apart, and one of them is nearly always small.
     is_strong = is_rare and len(samples) <= FEW_CLASSES
     return {"class_weights": "balanced", "weight_decay": WEIGHT_DECAY_OF_RARE if is_strong else WEIGHT_DECAY}

@@ -184,3 +184,10 @@ def test_real_nodes_find_the_rare_class_in_chunks_and_all_results_say_how_well(t
     assert "the lowest is" in run.class_notes[0]
     for node in run.nodes:
         assert RunFolder(run.folder / "nodes" / node["id"]).notes()["result"]["class_report"]["is_skewed"]
+
+
+def test_a_few_rows_of_one_class_among_several_even_ones_get_no_weights() -> None:
+    labels = np.repeat(np.arange(4), [70, 70, 30, 10])
+    rows = np.random.RandomState(1).normal(size=(len(labels), 4))
+    assert experiment_for(rows, labels).train.class_weights == "auto"
+    assert experiment_for(np.tile(rows, (4, 1)), np.tile(labels, 4)).train.class_weights == "balanced"

@@ -41,8 +41,7 @@ def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[
     console.close()
     shown = capsys.readouterr()
     assert (
-        shown.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n'
-        and shown.err == "a message\n"
+        shown.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n' and shown.err == "a message\n"
     )
 
 
