@@ -354,7 +354,8 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
 
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
     The model can be that of a run, or any model file: the file describes its own layers. A model of a table can
-    also be evaluated on all rows of another one: --data-dir test.csv.
+    also be evaluated on all rows of another one: --data-dir test.csv. Where members had their own data, only the rows
+    that a member would hold out count.
     """
     from gossip.commands.evaluate import evaluate_run
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from gossip.commands.predict_many import write_csv
 from gossip.data.recipes import find_recipe
 from gossip.data.sources.recognising import is_table
 from gossip.data.store import Dataset, load_dataset
-from gossip.errors import SpecError, cause
+from gossip.errors import DataError, SpecError, cause
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
 from gossip.runs.labelled_table import held_out_table
@@ -65,9 +66,16 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
             f"{name}: the model knows the classes {_names(trained.classes)}, recipe {recipe.name} has "
             f"{_names(recipe.classes)}; choose another with --recipe"
         )
+    table = Path(data_dir).expanduser()
+    is_given_table = bool(data_dir) and is_table(table)
     if recipe.is_own and data_dir:  # anybody's data, of a swarm whose members each have their own
-        data_dir = str(in_form(Own(data=Path(data_dir)), recipe).folder)
-    if data_dir and is_table(table := Path(data_dir).expanduser()):
+        dataset = load_dataset(recipe, str(in_form(Own(data=table), recipe).folder), parts=("test",))
+        odd: list[str] = []
+        with suppress(DataError):  # only remarks are missing then
+            odd = held_out_table(table, trained, recipe)[1] if is_given_table else []
+        for line in (f"{table.name} may be a member's data, so only the part that a member holds out counts", *odd):
+            print(printable(line))
+    elif is_given_table:
         dataset, odd = held_out_table(table, trained, recipe)
         for line in (f"all rows of {table.name} count, also any that the model was trained on", *odd):
             print(printable(line))

@@ -282,7 +282,7 @@ class _TrainingNode:
         if last and has_learnt:
             result |= self._class_report(last.predictions)
         if (recipe := self.entry.experiment.recipe).is_own:
-            own = set(self.data.dataset.test_labels.tolist())
+            own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
         result = self._save_result(result, trainer.x if is_good else None)

@@ -21,6 +21,7 @@ from gossip.models.portable import pack
 from gossip.runs import RunFolder
 from gossip.runs.trained_model import open_model
 from gossip.spec import load, recipe_to_toml
+from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
 
 RECIPE = find_recipe("glyphs")
@@ -163,3 +164,16 @@ def test_a_model_of_a_table_is_evaluated_on_another_one(tmp_path: Path, monkeypa
     judged = result("eval", run.path, "--data-dir", tmp_path / "t.test")
     assert judged["classes"] == ["<5K", ">5K"] and [*map(sum, judged["confusion"])] == [5, 7]
     assert "does not know, left out: 1 (5K.)" in gossip("eval", run.path, "--data-dir", tmp_path / "t.test").output
+
+
+def test_a_swarms_model_says_what_it_leaves_out_of_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    for name, classes in (("own.csv", ("well", "sick")), ("new.csv", ("well", "ill"))):
+        rows = "".join(f"{n * 7 % 50},{n}.5,{classes[n % 2]}\n" for n in range(60))
+        (tmp_path / name).write_text("age,dose,label\n" + rows)
+    experiment = begin_with(Own(data=tmp_path / "own.csv"))
+    run = RunFolder.create(experiment, tmp_path / "run")
+    model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
+    run.save_model(model, model.init(4), experiment)
+    said = gossip("eval", run.path, "--data-dir", tmp_path / "new.csv").output
+    assert "only the part that a member holds out counts" in said and "left out: 30 (ill)" in said
