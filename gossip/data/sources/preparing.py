@@ -36,6 +36,7 @@ from gossip.data.chunks import (
 )
 from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
+from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.source import Source
 from gossip.errors import DataError, cause
 from gossip.util.atomic_files import write_atomically
@@ -110,7 +111,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     """
     shape = _shape(source, options)
     dtype = source.dtype if source.dtype != "uint8" and shape == source.reader.shape(0) else "uint8"
-    held_out = _held_out_by_name(source) if classes else _held_out(source, options)
+    held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
     order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
     parts: dict[Part, list[int]] = {
         "test": [number for number in order.tolist() if number in held_out],
@@ -244,14 +245,17 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
     }
 
 
-def _held_out_by_name(source: Source) -> set[int]:
+def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     """The same for a member who adds to its data while it trains: what was trained on is never held out later.
 
-    So chance decides for each item by its name, and a class may have somewhat more or less than HELD_OUT.
+    So chance decides for each item by its name, and a class may have somewhat more or less than HELD_OUT. For float32
+    features the content decides where it can. Swarms of earlier versions have none, so their members keep their split.
     """
     said = {number for number, item in enumerate(source.items) if item.is_held_out}
     if said and len(said) < len(source.items):
         return said
+    if dtype == "float32" and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
+        return by_content
     draws = [int.from_bytes(hashlib.sha256(item.name.encode(errors="replace")).digest()[:4]) for item in source.items]
     held_out = {number for number, draw in enumerate(draws) if draw < HELD_OUT * 2**32}
     by_class: dict[str, list[int]] = {}
