@@ -10,6 +10,7 @@ from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.scores import Scores
 from gossip.runs.class_report import class_report
+from gossip.runs.own_errors import worse_notes, worse_on_own
 
 __all__ = ["accuracy_note", "has_model", "node_result", "over_everybodys", "with_own_data"]
 
@@ -90,6 +91,7 @@ def with_own_data(scores: Scores, classes: Sequence[str], own_accuracy: float, o
     "accuracy_of" is "common_model", or "own_copy" where this member has ended without the final evaluation.
     "untested" has each class of which held-out samples are missing, or of which nobody has told of any: their number,
     how many of them their members' own copies last got right, and whether other samples of the class were tested.
+    "worse_on_own" has the classes in which the common model does far worse on this member's samples than on the rest.
     """
     counts, missing = scores.final(), scores.missing()
     tested = counts or own
@@ -99,4 +101,11 @@ def with_own_data(scores: Scores, classes: Sequence[str], own_accuracy: float, o
         if samples or label not in tested:
             untested[name] = {"samples": samples, "last_right": right, "in_part": label in tested}
     found = over_everybodys(counts, classes, own_accuracy) if counts else {}
-    return found | {"accuracy_of": "common_model" if counts else "own_copy", "untested": untested}
+    worse = worse_on_own(scores.own_counts(), counts, classes) if counts else {}
+    if worse:
+        found["class_report"]["notes"] += worse_notes(worse)
+    return found | {
+        "accuracy_of": "common_model" if counts else "own_copy",
+        "untested": untested,
+        "worse_on_own": worse,
+    }

@@ -85,6 +85,10 @@ class Scores:
         ]
         return _summed([*rows, *self._unheard().values()])
 
+    def own_counts(self) -> Counts:
+        """This member's latest counts; where `final` has any, they are a part of them."""
+        return _summed([self._own])
+
     def own_classes(self) -> dict[int, None]:
         return dict.fromkeys(label for label, _, _ in self._own)
 
