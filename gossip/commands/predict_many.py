@@ -60,7 +60,7 @@ def _write_answers(out: Path, names: Sequence[str], answer: Prediction, classes:
     rows = [["name", "class", *classes]]
     for one, label, shares in zip(names, answer[0], answer[1].tolist(), strict=True):
         rows.append([one, label, *(f"{share:.4f}" for share in shares)])
-    if answer.differences:
+    if any(each.rows for each in answer.differences):
         head = "problems" if "problems" not in classes else "problems of the row"
         for row, wrong in zip(rows, [[head], *answer.problems], strict=True):
             row.append("; ".join(wrong))

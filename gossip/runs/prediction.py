@@ -20,6 +20,13 @@ WORDS: dict[Kind, tuple[str, str]] = {
     "missing": ("missing", "the model has seen few rows without it, or none"),
     "another unit": ("in another unit?", "the model's usual range is {}"),
     "far out of range": ("far out of range", "the model's usual range is {}"),
+    "was constant": ("far from its constant", "it was always {} in the table that set the model's scales"),
+}
+# What is said of a column of which no row is marked.
+NOTICE_WORDS: dict[Kind, str] = {
+    "was constant": "it was always {} in the table that set the model's scales, so the model may make little use of "
+    "it; if it matters, train again, beginning with a table in which it varies",
+    "other date order": "these dates cannot be {} like the training data's, so all are read in the other order",
 }
 
 
@@ -44,11 +51,17 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
 
     def report(self) -> list[str]:
         """Lines that count the problems, by column and kind; [] where there are none."""
-        if not self.differences:
-            return []
+        notices = [
+            f"{each.column}: {NOTICE_WORDS[each.kind].format(each.expected)}"
+            for each in self.differences
+            if not each.rows
+        ]
+        marked = [each for each in self.differences if each.rows]
+        if not marked:
+            return notices
         count = len({row for each in self.differences for row in each.rows})
         lines = [f"{count:,} of {len(self[0]):,} rows are unlike the training data, so their answers may be wrong:"]
-        for each in self.differences:
+        for each in marked:
             what, so = WORDS[each.kind]
             rows = _some([str(row + 1) for row in each.rows[: SHOWN + 1]])
             cells = f": {_some([repr(cell) for cell in _examples(each)])}" if each.kind != "missing" else ""
@@ -58,7 +71,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
             )
         if self.is_of_members and any(each.kind in ("another unit", "far out of range") for each in self.differences):
             lines.append("  the ranges are the first member's; the answers hold if other members had such numbers")
-        return lines
+        return lines + notices
 
     def counts(self) -> list[dict[str, Any]]:
         """The same as plain data."""

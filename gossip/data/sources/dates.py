@@ -52,7 +52,7 @@ class Dates(NamedTuple):
 def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
     """None where less than the share `least` of the cells are dates.
 
-    order: in which 11/12/2026 is to be read; None for the column to decide.
+    order: in which 11/12/2026 is to be read unless the column's other dates prove the opposite; None for no preference.
     """
     counts = Counter(cells)
     found = {cell: _parts(cell) for cell in counts}
@@ -80,7 +80,7 @@ def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NU
         )
         is_settled = bool(votes) or not is_open or [*marks] == ["."]
     else:
-        is_settled = True
+        order, is_settled = max((order, *ORDERS), key=ways.__getitem__), True
     if marks:
         ways[order] += marks.total()
     numbers = {cell: _numbers(parts, order) if parts else (np.nan, np.nan) for cell, parts in found.items()}

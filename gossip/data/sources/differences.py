@@ -14,9 +14,10 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.sources.dates import ORDERS, dates_of
 from gossip.data.sources.features import DATED, find_title, source_of
 from gossip.data.sources.numerals import MISSING
-from gossip.data.sources.scaling import Column
+from gossip.data.sources.scaling import Column, constant_of
 
 FAR = 3.0  # widths of a range beyond its end: 16 standard deviations from the mean of a normal distribution
 MOST = 0.9  # of a column's numbers lie on one side of the range, if they are in another unit
@@ -28,7 +29,17 @@ LOG_ROWS_LEAST = 20  # logarithms, of which half never lie on one side of their 
 NONZERO_LEAST = 0.05  # of a column; rarer numbers may all lie among the 2 % that its range leaves out
 OTHER_CODES = 0.1  # of a column's numbers are 2 or more where the first table had 0 and 1
 
-Kind = Literal["unknown word", "not a number", "not a date", "missing", "another unit", "far out of range"]
+Kind = Literal[
+    "unknown word",
+    "not a number",
+    "not a date",
+    "missing",
+    "another unit",
+    "far out of range",
+    "was constant",
+    "other date order",
+]
+NOTICES = ("was constant", "other date order")  # about a column, even where no row is affected
 Mask = NDArray[np.bool_]
 
 
@@ -36,7 +47,8 @@ Mask = NDArray[np.bool_]
 class Difference:
     """Cells of one column that differ in one way.
 
-    rows: their places, from 0. cells: their texts. expected: the first table's words or range, or "".
+    rows: their places, from 0. cells: their texts. expected: the first table's words, range, constant or order of
+    dates, or "". Only the NOTICES may have no rows.
     """
 
     column: str
@@ -63,7 +75,7 @@ def differences(
         texts, features = cells[title], [(columns[place], table[:, place]) for place in own]
         judge = _of_words if names[own[0]].startswith(f"{source} = ") else _of_numbers
         for kind, mask, expected in judge(source, texts, features):
-            if rows := tuple(np.flatnonzero(mask).tolist()):
+            if (rows := tuple(np.flatnonzero(mask).tolist())) or kind in NOTICES:
                 found.append(Difference(source, kind, rows, tuple(texts[row].strip() for row in rows), expected))
     return found
 
@@ -100,6 +112,9 @@ def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
     if len(measured) == len(features):
         yield "missing", is_missing, ""
     if are_dates:
+        order = next((each for each in ORDERS if f" as {each}" in name.removeprefix(f"days({source}")), None)
+        if order and (read := dates_of(texts, order, least=0)) and read.order not in (None, order):
+            yield "other date order", np.zeros(len(texts), bool), order
         if name.startswith("days("):
             first, last = (np.datetime64(round(edge), "D") for edge in (low, high))
             yield "far out of range", _beyond(values, low, high) > FAR, f"{first} to {last}"
@@ -114,6 +129,13 @@ def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
         is_far &= values != 0  # its logarithm is far from all others, but it is next to the smallest numbers
         is_other = np.isfinite(values) & _is_shifted(numbers[values != 0], start, end, judged.startswith("log("))
     is_other &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_LEAST * np.isfinite(values).sum()
+    constant = constant_of(low, high)
+    if (low, high) == (-0.5, 0.5) and is_other.any():  # what versions before 0.4.0 store for a column of zeros
+        constant = 0.0
+    if constant is not None:
+        if (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
+            yield "was constant", _beyond(values, low, high) > FAR, f"{constant:.12g}"
+        return
     expected = f"{_rounded(low)} to {_rounded(high)}"
     yield "another unit", is_other, expected
     yield "far out of range", is_far & ~is_other, expected

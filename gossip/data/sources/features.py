@@ -25,8 +25,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.dates import EPOCH, ORDERS, Dates, Order, dates_of
-from gossip.data.sources.numerals import MISSING, numbers_of
-from gossip.data.sources.scaling import percentiles
+from gossip.data.sources.numerals import MISSING, by_decimal_comma, numbers_of
+from gossip.data.sources.scaling import Column, constant_of, percentiles
 from gossip.errors import DataError
 
 WORDS_MOST = 30  # of a column: the most frequent ones
@@ -116,6 +116,35 @@ def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], tabl
     return np.stack(found, axis=1)
 
 
+def with_decimal_mark(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
+    """New rows' cells by title, with 4.300 written as 4300 where their other columns prove decimal commas.
+
+    A column stays as it is where 4.3 is nearer to its range in `columns`: the first table may have been read so.
+    """
+    found = dict(cells)
+    meant = by_decimal_comma(cells)
+    for name, low, high in columns if meant else ():
+        title = find_title(name, meant)
+        if title is None or (plain := numbers_of(cells[title])) is None:
+            continue
+        differs = meant[title] != plain
+        by_comma, by_point = (_distance(values[differs], low, high) for values in (meant[title], plain))
+        if by_comma <= by_point:
+            pairs = zip(cells[title], meant[title].tolist(), strict=True)
+            found[title] = [cell if np.isnan(number) else f"{number:.15g}" for cell, number in pairs]
+    return found
+
+
+def _distance(values: NDArray[np.float64], low: float, high: float) -> float:
+    """By how many powers of ten the numbers' usual size differs from that of the range."""
+    sizes = np.abs(values[np.isfinite(values) & (values != 0)])
+    if not len(sizes):
+        return 0.0
+    largest, usual = max(abs(low), abs(high)), float(np.median(sizes))
+    smallest = low if low > 0 else largest / 100
+    return max(0.0, log10(usual / largest), log10(smallest / usual))
+
+
 def find_title(wanted: str, titles: Collection[str]) -> str | None:
     """The title that is this one, perhaps but for case, spaces and marks."""
     if wanted in titles:
@@ -157,6 +186,8 @@ def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
             else:
                 first, last = (f"{int(edge)}:{int(edge % 1 * 60):02}" for edge in (low, high))
                 found[title] = [f"times of the day, most from {first} to {last}"]
+        elif name == title and (constant := constant_of(low, high)) is not None:
+            found[title] = [f"always {constant:.12g}"]
         elif name == title:
             found[title] = [f"numbers, most from {_short(low, high - low)} to {_short(high, high - low)}"]
         elif name.startswith(f"{title} = "):

@@ -16,9 +16,18 @@ from gossip.data.recipes import Dtype
 from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.dates import Dates, dates_of
 from gossip.data.sources.differences import Difference, differences
-from gossip.data.sources.features import DATED, Feature, of_dates, of_new_rows, of_numbers, of_words, source_of
+from gossip.data.sources.features import (
+    DATED,
+    Feature,
+    of_dates,
+    of_new_rows,
+    of_numbers,
+    of_words,
+    source_of,
+    with_decimal_mark,
+)
 from gossip.data.sources.from_table import PART_WORDS, UNLABELLED, label_column, labels_of, plain
-from gossip.data.sources.numerals import MISSING, numbers_of
+from gossip.data.sources.numerals import MISSING, by_decimal_comma, numbers_of
 from gossip.data.sources.parts import PARTS
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.scaling import Column, fills_image, images_of, scaled
@@ -134,7 +143,7 @@ def new_rows(
     if not body:
         raise DataError(f"{name}: a table without rows")
     unpacked, found = _unpacked(heads, [*zip(*body, strict=True)])
-    cells = {title: as_text(each) for title, each in zip(unpacked, found, strict=True)}
+    cells = with_decimal_mark(columns, {title: as_text(each) for title, each in zip(unpacked, found, strict=True)})
     table = of_new_rows(names, cells, name)
     return scaled(table, columns, dtype), differences(columns, cells, table)
 
@@ -179,10 +188,12 @@ def _columns(
     numbers: dict[str, NDArray[np.float64]] = {}
     dates: dict[str, Dates] = {}
     words: dict[str, Sequence[str]] = {}
+    texts = {title: cells for title, cells in zip(titles, columns, strict=True) if not isinstance(cells, np.ndarray)}
+    meant = by_decimal_comma({title: cells for title, cells in texts.items() if title != titles[label]})
     for number, (title, cells) in enumerate(zip(titles, columns, strict=True)):
         if number == label or _are_parts(heads[number], cells):
             continue
-        values = _numbers(cells)
+        values = meant[title] if title in meant else _numbers(cells)
         if values is None:
             text = as_text(cells)
             if read := dates_of(text):
@@ -219,12 +230,17 @@ def _tell_of_unread(cells: Cells, is_missing: NDArray[np.bool_], what: str, odd:
         odd.add_of_features(what, *filter(others.__contains__, unread))
 
 
+def unsettled_dates(name: str, found: Dates) -> str:
+    """The kind of oddity of a column whose order of day and month is a guess. name: the table's."""
+    read = f"read as {found.order} (if that is wrong, write them as 2026-12-24)"
+    return f"columns of {name} whose dates may be day/month or month/day, {read}"
+
+
 def _tell_of_dates(title: str, cells: Sequence[str], found: Dates, name: str, odd: Oddities) -> None:
     is_missing = np.isnan(found.days) & np.isnan(found.hours)
     _tell_of_unread(cells, is_missing, f"cells of {name} that are not dates, treated as missing", odd)
     if not found.is_settled:
-        read = f"read as {found.order} (if that is wrong, write them as 2026-12-24)"
-        odd.add(f"columns of {name} whose dates may be day/month or month/day, {read}", title)
+        odd.add_of_features(unsettled_dates(name, found), title)
     if len(found.ways) > 1:
         odd.add(f"columns of {name} that mix dates written in several ways", f"{title}: {', '.join(found.ways)}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import numpy as np
@@ -42,15 +42,38 @@ def numbers_of(cells: Sequence[str], least: float = NUMBERS_LEAST) -> NDArray[np
     return values if found and found >= least * (found + words) else None
 
 
-def _written_otherwise(cells: Sequence[str]) -> NDArray[np.float64]:
-    """With the decimal mark by which more of the cells are numbers; a point where both do."""
+def by_decimal_comma(columns: Mapping[str, Sequence[str]]) -> dict[str, NDArray[np.float64]]:
+    """The numbers of those columns that may have either decimal mark, as 4.300 and 1,250 may, by title.
+
+    {} unless another column proves that the table has decimal commas, and none that it has decimal points.
+    """
+    texts = {title: "".join(cells) for title, cells in columns.items()}
+    if not any("," in text for text in texts.values()):
+        return {}
+    found, is_proven = {}, False
+    for title, cells in columns.items():
+        if ("," not in texts[title] and "." not in texts[title]) or numbers_of(cells) is None:
+            continue
+        plain = {_plain(cell) for cell in {*cells}}
+        with_point, with_comma = ({*filter(way.fullmatch, plain)} for way in (WITH_POINT, WITH_COMMA))
+        if with_point == with_comma:
+            found[title] = cells
+        elif with_point < with_comma:
+            is_proven = True
+        else:
+            return {}
+    return {title: _written_otherwise(cells, prefers_comma=True) for title, cells in found.items() if is_proven}
+
+
+def _written_otherwise(cells: Sequence[str], prefers_comma: bool = False) -> NDArray[np.float64]:
+    """With the decimal mark by which more of the cells are numbers; where both do, the preferred one."""
     counts = Counter(cells)
     texts = {cell: _plain(cell) for cell in counts}
     with_point = {cell: text.replace(",", "") for cell, text in texts.items() if WITH_POINT.fullmatch(text)}
     with_comma = {
         cell: text.replace(".", "").replace(",", ".") for cell, text in texts.items() if WITH_COMMA.fullmatch(text)
     }
-    is_comma = sum(map(counts.__getitem__, with_comma)) > sum(map(counts.__getitem__, with_point))
+    is_comma = sum(map(counts.__getitem__, with_comma)) + prefers_comma > sum(map(counts.__getitem__, with_point))
     numbers = dict.fromkeys(counts, np.nan)
     numbers |= {cell: float(text) for cell, text in (with_comma if is_comma else with_point).items()}
     return np.fromiter(map(numbers.__getitem__, cells), np.float64, len(cells))

@@ -11,7 +11,7 @@ models/onnx.py and the board's draw.js compute both in the same way.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import inf, isqrt
+from math import inf, isclose, isqrt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,8 @@ from gossip.util.table_scale import REACH, SHARE_MAX
 SIDE_MAX = 1024  # of an image: wider tables are folded into rows
 MIDDLE = (1, 99)  # percentiles
 PIXELS_LEAST = 64  # columns that fill a square may be pixels from 8 x 8 on
+# A column with one number has no range, so it gets this much on both sides. No measured range is as wide by chance.
+AROUND_CONSTANT = 0.5 + 2**-21
 
 Column = tuple[str, float, float]  # name, and the usual range: the numbers that become 0 and 1
 
@@ -64,6 +66,12 @@ def share_of(feature: float) -> float:
     inside = min(max(feature, 0.0), 1.0)
     beyond = feature - inside
     return inside + (beyond / (1 - abs(beyond) / REACH) if abs(beyond) < REACH else beyond * inf)
+
+
+def constant_of(low: float, high: float) -> float | None:
+    """The number that all rows had, if this range is that of a constant column; else None."""
+    is_constant = isclose(high - low, 2 * AROUND_CONSTANT, rel_tol=0, abs_tol=1e-8)
+    return round((low + high) / 2, 14) if is_constant else None
 
 
 def _scaled(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) -> Inputs:
@@ -111,4 +119,4 @@ def _range(values: NDArray[np.float64]) -> tuple[float, float]:
     low, high = percentiles(known, MIDDLE)
     if low == high or ((known == known[0]) | (known == known[-1])).all():
         low, high = known[[0, -1]].tolist()
-    return (low, high) if high > low else (low - 0.5, low + 0.5)
+    return (low, high) if high > low else (low - AROUND_CONSTANT, low + AROUND_CONSTANT)

@@ -1,0 +1,92 @@
+"""New rows with another order of dates or decimal mark than the first table, or with numbers where it had one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossip.data.sources.features import described
+from gossip.data.sources.numbers import from_number_table, new_rows
+from gossip.data.sources.scaling import Column
+from gossip.data.sources.source import Oddities
+from gossip.runs.prediction import Prediction
+from gossip.spec.members_data import Own, begin_with, in_form
+from gossip.spec.members_tables import without_rare_words
+
+VISITS: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
+GERMAN = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
+
+
+def report(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], list[list[str]]]:
+    answer = Prediction((["a"] * (len(rows) - 1), np.ones((len(rows) - 1, 1), np.float32)))
+    answer.differences = new_rows(rows, columns, "new.csv")[1]
+    return answer.report(), answer.problems
+
+
+def test_dates_that_prove_the_other_order_are_read_in_it() -> None:
+    american, same = [["visit"], ["01/24/2025"], ["10/05/2025"]], [["visit"], ["24/01/2025"], ["05/10/2025"]]
+    assert np.array_equal(new_rows(american, VISITS, "t")[0], new_rows(same, VISITS, "t")[0])
+    (line,), problems = report(american, VISITS)
+    assert "cannot be day/month" in line and problems == [[], []]
+    assert report(same, VISITS)[0] == []
+    unproven = new_rows([["visit"], ["05/10/2025"]], VISITS, "t")
+    assert unproven[0][0] == new_rows(same, VISITS, "t")[0][1] and not unproven[1]
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "expected"), [(300, 5300, 0.8), (0.3, 5.3, 0.8)], ids=["thousands", "a model that learnt 4.3"]
+)
+def test_other_columns_tell_the_decimal_mark(low: float, high: float, expected: float) -> None:
+    rows = [*GERMAN, ["2.100", "0,7"]]
+    assert new_rows(rows, [("income", low, high), ("x", 0, 1)], "t")[0].flat[0] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("other", "largest"), [("0,5", 4300), ("0.5", 4.3), ("7", 4.3), ("a, b", 4.3)])
+def test_the_first_table_s_decimal_mark(other: str, largest: float) -> None:
+    rows = [["income", "x", "label"], *[["4.300", other, "a"], ["1.200", other, "b"]] * 5]
+    source = without_rare_words(from_number_table(rows, "t", Oddities()))
+    assert source.columns[0][2] == largest
+    assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
+
+
+def test_a_constant_column_is_called_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+
+    def table(step: float) -> Path:
+        path = tmp_path / f"{step}.csv"
+        path.write_text("age,dose,label\n" + "".join(f"{20 + n},{n * step},{'ab'[n % 2]}\n" for n in range(40)))
+        return path
+
+    rows = [line.split(",") for line in table(0).read_text().splitlines()]
+    first = without_rare_words(from_number_table(rows, "t", Oddities()))
+    assert [line for line in first.odd.lines() if "one number in all rows" in line and line.endswith("(dose)")]
+    assert described(first.columns)["dose"] == "always 0"
+    form = begin_with(Own(data=table(0))).recipe
+    (told,) = in_form(Own(data=table(0.00025)), form).odd
+    assert "constant" in told and "dose: always 0 there" in told
+    assert not in_form(Own(data=table(0.025)), form).odd, "0 to 1 is learnt like any column"
+    (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*first.columns])
+    assert "always 0" in line and problems == [[]]
+    assert report([["age", "dose"], ["30", "0"]], [*first.columns])[0] == []
+    assert report([["age", "dose"], ["30", "90"]], [*first.columns])[1] == [["dose: far from its constant"]]
+
+
+@pytest.mark.parametrize(
+    ("first", "joiner", "told"),
+    [
+        ("{1}/{0}/2025", "{0}/{1}/2025", "cannot be day/month"),
+        ("{1}/{0}/2025", "{0}/3/2025", ""),
+        ("2025-{0}-{1}", "{0}/3/2025", "may be day/month or month/day"),
+    ],
+)
+def test_a_joiner_is_told_how_dates_are_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, joiner: str, told: str
+) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    for name, written in (("a.csv", first), ("b.csv", joiner)):
+        lines = (f"{written.format(1 + n % 12, 1 + n % 28)},{n},{'ab'[n % 2]}\n" for n in range(40))
+        (tmp_path / name).write_text("visit,x,label\n" + "".join(lines))
+    odd = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).odd
+    assert [told in line for line in odd] == ([True] if told else [])
