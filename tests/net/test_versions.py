@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import random
 from collections.abc import Sequence
@@ -150,7 +151,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     values, later = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
         for each in values[-1]:
-            each[4] += [0, [], False, False][len(each[4]) - 15 :] + later
+            each[4] += [field.default for field in dataclasses.fields(msg.Status)][len(each[4]) :] + later
             each += later
     assert wire.decode_message(msgpack.packb([*values, *later])) == message
 

@@ -12,6 +12,7 @@ from processes import GossipProcess, Start, WriteSpec, wait_until
 
 import gossip
 from gossip.observe import read_events
+from gossip.protocol.run_state.swarm_keys import PROOF_S
 from gossip.runs.swarmfile import read_swarm_file
 
 
@@ -104,6 +105,8 @@ def test_the_owner_throws_a_member_out(start: Start, start_node: Start, write_sp
     assert back.wait() == 0 and back.out.read_text().count(why) == 1, back.story()
     for node in (first, again):
         node.wait_for("status", when=lambda event: event["t"] > killed_at and event["members"] == 2)
+    closes_at = first.all("key_changed")[0]["t"] + PROOF_S  # links of unknown peers, a client's too, are closed then
+    first.wait_for("status", when=lambda event: event["t"] > closes_at + 0.1)
     report = start("status", first.run, "--json").result()
     assert [node["key"] for node in report["swarm"]["banned"]] == [told["value"]]
     assert report["swarm"]["members"] == 2
