@@ -146,7 +146,7 @@ def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[
     if any(columns[place][0] == f"{title} is missing" and row[place] for place in places):
         return "missing"
     name, low, high = columns[places[0]]
-    if name != title and (dated := DATED.fullmatch(name)):
+    if name != title and white == 1 and (dated := DATED.fullmatch(name)):
         share = min(max(share_of(float(row[places[0]]) / white), -FAR), FAR)
         value = low + share * (high - low)
         return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"

@@ -129,9 +129,15 @@ class Preparation:
 def preparation_of(
     path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None
 ) -> Preparation:
-    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises DataError."""
+    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises DataError.
+
+    A table that goes to a folder becomes pixels: experiments pin that folder's checksum, and machines of any version
+    must get the same one.
+    """
     path = path.expanduser()
-    return Preparation(open_source(path, label), name_of(path.resolve()), stamp(path) + label.encode(), options, folder)
+    source = open_source(path, label)
+    source = source if folder is None else source.as_pixels()
+    return Preparation(source, name_of(path.resolve()), stamp(path) + label.encode(), options, folder)
 
 
 def experiment_for(

@@ -14,6 +14,7 @@ from gossip.data.sources.source import Oddities
 from gossip.runs.prediction import Prediction
 from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.members_tables import without_rare_words
+from gossip.spec.own_data import preparation_of
 
 VISITS: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
 GERMAN = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
@@ -90,3 +91,13 @@ def test_a_joiner_is_told_how_dates_are_read(
         (tmp_path / name).write_text("visit,x,label\n" + "".join(lines))
     odd = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).odd
     assert [told in line for line in odd] == ([True] if told else [])
+
+
+def test_a_prepared_table_has_the_pixels_and_ranges_that_earlier_versions_wrote(tmp_path: Path) -> None:
+    numbers = np.arange(511.0)  # many of them lie on the border between two levels
+    (tmp_path / "t.csv").write_text("a,b,label\n" + "".join(f"{n / 10},7,{'xy'[int(n) % 2]}\n" for n in numbers))
+    source = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").planned.source
+    (_, low, high), constant = source.columns
+    found = [source.reader.pixels(n, source.reader.shape(0), "crop").ravel()[0] for n in range(len(numbers))]
+    assert source.dtype == "uint8" and constant == ("b", 6.5, 7.5)
+    assert found == np.rint(255 * np.clip((numbers / 10 - low) / (high - low), 0, 1)).tolist()

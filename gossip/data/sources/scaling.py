@@ -82,7 +82,11 @@ def _scaled(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) 
         return as_levels(shares)
     inside = np.clip(shares, 0, 1)
     beyond = shares - inside
-    return (inside + beyond / (1 + np.abs(beyond) / REACH)).astype(np.float32)
+    features = (inside + beyond / (1 + np.abs(beyond) / REACH)).astype(np.float32)
+    # Rounding to float32 may cross the border between two levels. `as_levels` must give what the numbers would.
+    off = as_levels(shares).astype(np.int16) - as_levels(features)
+    features[off != 0] += np.float32(2e-7) * off[off != 0]
+    return features
 
 
 def _folded(rows: Inputs) -> Inputs:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pixels
 from gossip.data.recipes import Dtype
-from gossip.data.sources.scaling import as_levels
+from gossip.data.sources.scaling import as_levels, constant_of
 
 NAMES_SHOWN = 3  # of what is odd
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
@@ -97,6 +97,16 @@ class Source:
         """The labels that occur, in the order in which people count: 2 before 10."""
         return in_order({item.label for item in self.items})
 
+    def as_pixels(self) -> Source:
+        """A table with pixels in place of its float32 features, as versions before 0.4.0 read it; others unchanged."""
+        if not self.columns or self.dtype == "uint8" or not isinstance(self.reader, Pixels):
+            return self
+        columns = tuple(
+            (name, low, high) if (value := constant_of(low, high)) is None else (name, value - 0.5, value + 0.5)
+            for name, low, high in self.columns
+        )
+        return replace(self, reader=self.reader.in_levels(), columns=columns, dtype="uint8")
+
 
 class Pictures:
     """Reads picture files. content: the file of an item, by number; names: for errors."""
@@ -116,6 +126,10 @@ class Pixels:
 
     def __init__(self, images: Inputs) -> None:
         self._images = images
+
+    def in_levels(self) -> Pixels:
+        """The same features as pixels."""
+        return Pixels(as_levels(self._images.astype(np.float32, copy=False)))
 
     def shape(self, number: int) -> Shape:
         height, width, channels = self._images.shape[1:]
