@@ -262,7 +262,7 @@ class DialedLink:
             self._meter = LinkMeter(self._intake.ledger, dialed=True, now=now)
             self._intake.ledger.record("sent", "handshake", self._opening_bytes)
         for message in messages(self.socket):
-            self._inflow.on_message()
+            self._inflow.on_message(message.wire_bytes)
             yield self._intake.receive(self.peer, message) if self.is_up else self._on_reply(message)
             if self.is_over:
                 return

@@ -115,7 +115,7 @@ class FloodGuard:
         self._bills[peer].add(MESSAGE_S + parts * PART_S + wire_bytes * BYTE_S, f"useless messages ({code})")
 
     def on_endless(self, peer: bytes) -> None:
-        """`peer` sent a message without an end, which took much memory: once is enough."""
+        """`peer` sent a message without an end, or far more than was read, which took much memory: once is enough."""
         self._bills[peer].add(2 * KEY_S_MAX, "a message without an end")
 
     def judge(self, now: float) -> list[Verdict]:

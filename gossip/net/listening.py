@@ -205,7 +205,7 @@ class Listener:
         if link is None:
             yield from self._on_first_message(message, now)
             return
-        link.inflow.on_message()
+        link.inflow.on_message(message.wire_bytes)
         if link.is_up:
             yield self._intake.receive(link.peer, message)
         else:
@@ -220,7 +220,7 @@ class Listener:
             yield self._intake.drop(peer, message, "NOT_ADMITTED")
             return
         link.peer, link.routing_id = peer, message.routing_id
-        link.inflow.on_message()
+        link.inflow.on_message(message.wire_bytes)
         link.meter = LinkMeter(self._intake.ledger, dialed=False, now=now)
         self._by_routing_id[message.routing_id] = link
         sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up

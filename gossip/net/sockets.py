@@ -31,7 +31,9 @@ _OPTIONS = {
     # An encrypted frame is 33 bytes longer than its content. libzmq closes a link that sends a larger one.
     zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
     zmq.SNDHWM: QUEUE_MESSAGES,
-    zmq.RCVHWM: QUEUE_MESSAGES,
+    # No limit: libzmq 4.3.5 aborts the process if a link with a full receive queue is reset and a heartbeat is due
+    # (its issue 4364). `tcp.Inflow` limits the bytes instead.
+    zmq.RCVHWM: 0,
     zmq.IPV6: 1,
     zmq.LINGER: 0,
 }

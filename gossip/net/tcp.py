@@ -18,8 +18,8 @@ from gossip.net.ledger import HEARTBEAT_BYTES
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
 
-# Bytes that may arrive without completing a message: as many as the queue of whole messages may hold. Our largest
-# message has 1 MiB, and the kernel's own buffer 6 MiB by default.
+# Bytes of one link that may have arrived and not been read: as many as the sender's queue may hold. Our largest message
+# has 1 MiB, and the kernel's own buffer 6 MiB by default.
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # between two checks of one connection
 _RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
@@ -113,23 +113,23 @@ def missing_guards() -> str:
 
 
 class Inflow:
-    """Closes a connection over which a message arrives that does not end.
+    """Closes a connection whose unread bytes pile up: of a message that does not end, or of too many messages.
 
     libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
-    one peer could fill our memory. The bytes since the last whole message are the most that libzmq may be keeping.
+    one peer could fill our memory. What the kernel has received and we have not read is the most that libzmq keeps.
     """
 
     def __init__(self, connection: Connection | None, now: float) -> None:
         self.connection = connection
-        self._has_message = False
-        self._at, self._bytes = now, 0
+        self._unread = 0.0  # bytes at the last check, less those read since
+        self._at, self._received = now, 0
         self._check_at = now
 
-    def on_message(self) -> None:
-        self._has_message = True
+    def on_message(self, wire_bytes: int) -> None:
+        self._unread -= wire_bytes
 
     def is_endless(self, now: float, *, is_known: bool) -> bool:
-        """Check, if that is due, whether a message does not end; if so, close the connection.
+        """Check, if that is due, whether too many bytes are unread; if so, close the connection.
 
         is_known: the peer has sent its hello, which is short; until then less is allowed.
         """
@@ -137,10 +137,10 @@ class Inflow:
             return False
         self._check_at = now + CHECK_EVERY_S
         received = received_bytes(self.connection)
-        if self._has_message:
-            self._has_message, self._at, self._bytes = False, now, received
         heartbeats = 2 * HEARTBEAT_BYTES * (now - self._at)
-        if received - self._bytes <= heartbeats + (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
+        self._unread = max(0.0, self._unread + received - self._received - heartbeats)
+        self._at, self._received = now, received
+        if self._unread <= (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
             return False
         cut(self.connection)
         return True

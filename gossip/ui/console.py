@@ -386,8 +386,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "peer_cut_off": lambda e: _with(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
     "partition_suspected": lambda e: (
-        f"{counted(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking "
-        "for them, training goes on"
+        f"{counted(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
     ),
     "partition_over": lambda e: f"the lost members are back, or given up on, after {e.get('after_s', 0.0):.0f} s",
     "views_differ": lambda e: (

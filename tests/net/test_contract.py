@@ -42,9 +42,6 @@ class Ground(abc.ABC):
     def host(self) -> Host: ...
     @abc.abstractmethod
     def until(self, is_done: Callable[[], object]) -> None: ...
-    @abc.abstractmethod
-    def stall(self, sender: Host) -> None:
-        """What `sender` says reaches nobody from now on, and waits."""
 
 
 class LiveHost(Host):
@@ -68,9 +65,6 @@ class Loopback(Ground):
 
     def until(self, is_done: Callable[[], object]) -> None:
         poll_until(is_done, *[host.transport for host in self._hosts if not host.transport._context.closed])
-
-    def stall(self, sender: Host) -> None:
-        """Nobody is polled, so nobody reads."""
 
     def close(self) -> None:
         for host in self._hosts:
@@ -102,6 +96,7 @@ class Simulated(Ground):
         assert self._world.run(self._world.now() + BUSY_S, lambda: bool(is_done()))
 
     def stall(self, sender: Host) -> None:
+        """What `sender` says reaches nobody from now on, and waits."""
         self._network.places[sender.key] = Place(upload_bytes_per_s=1e-3)
 
     def close(self) -> None:
@@ -210,8 +205,9 @@ def test_an_address_is_tried_without_a_link(ground: Ground) -> None:
     assert not a.all(LinkUp) and not b.all(LinkUp)
 
 
-def test_credit_ends_where_nobody_reads(ground: Ground) -> None:
-    """A dead peer must not make us hold gigabytes: a few dozen messages, then `send` says no."""
+def test_credit_ends_where_nobody_reads() -> None:
+    """A few dozen messages, then `send` says no. A live link needs a stopped process for that: test_transport.py."""
+    ground = Simulated()
     a, b = ground.host(), ground.host()
     link(ground, a, b)
     ground.stall(a)

@@ -195,9 +195,10 @@ def test_a_message_that_does_not_end_is_cut() -> None:
 
         for second in range(1, 4):  # whole messages may be as many as they like
             send(2)
-            inflow.on_message()
+            inflow.on_message(2 * CONTROL_BYTES_MAX)
             assert not inflow.is_endless(second, is_known=False)
         send(2)
+        inflow.on_message(100)  # a short one that is read does not excuse the rest
         assert not inflow.is_endless(4.0, is_known=True), "a member's message may be long"
         assert inflow.is_endless(5.0, is_known=False)
         assert sender.recv(1) == b"", "the connection is over"

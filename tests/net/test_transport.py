@@ -123,20 +123,6 @@ def test_messages_beyond_the_limits_are_dropped_by_name(make_node: MakeNode) -> 
     poll_until(lambda: b.all(LinkDown), a, b)  # libzmq itself ends a link that sends such a frame
 
 
-def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> None:
-    a, b = make_node(), make_node()
-    connect(a, b)
-    body = bytes(BODY_BYTES_MAX)
-    queued = 0
-    stuck_since = time.monotonic()
-    while time.monotonic() < stuck_since + 0.2:  # full, and nothing moves any more
-        if a.send(b.key, [b"h", body], "exchange"):
-            queued, stuck_since = queued + 1, time.monotonic()
-        assert queued < 3 * QUEUE_MESSAGES
-    poll_until(lambda: len(b.all(FramesReceived)) == queued, b, a)
-    poll_until(lambda: a.send(b.key, [b"h", body], "exchange"), b, a)
-
-
 PEER = """
 import sys
 from loopback import LoopbackNode
@@ -174,6 +160,51 @@ def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: signal.
         process.send_signal(blow)
         poll_until(lambda: node.all(LinkDown), node)
     assert node.all(LinkDown) == [LinkDown(key, "the connection was lost")]
+
+
+def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> None:
+    node, body = make_node(), bytes(BODY_BYTES_MAX)
+    with peer_process() as (process, address, key):
+        node.dial(key, address)
+        poll_until(lambda: node.is_up(key), node)
+        process.send_signal(signal.SIGSTOP)
+        queued = 0
+        stuck_since = time.monotonic()
+        while time.monotonic() < stuck_since + 0.2:  # full, and nothing moves any more
+            if node.send(key, [b"h", body], "exchange"):
+                queued, stuck_since = queued + 1, time.monotonic()
+            assert queued < 3 * QUEUE_MESSAGES
+    assert queued > QUEUE_MESSAGES / 2
+
+
+BUSY_NODE = """
+import socket, struct, time
+from loopback import LoopbackNode, connect, poll_until
+from gossip.net import tcp
+from gossip.protocol.interface.wire_events import FramesReceived, LinkDown
+busy, other = LoopbackNode(), LoopbackNode()
+connect(other, busy)
+for _ in range(200):
+    while not other.send(busy.key, [b"news"], "membership"):
+        other.poll(0.001)
+time.sleep(0.2)
+with tcp.shared(other._dialed[busy.key]._inflow.connection.fd) as connection:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # closing resets it
+other.close()
+time.sleep(1.2)  # a heartbeat is due
+poll_until(lambda: busy.all(LinkDown), busy)
+busy.close()
+print(len(busy.all(FramesReceived)))
+"""
+
+
+@pytest.mark.slow
+def test_a_node_survives_the_reset_of_a_link_whose_messages_it_has_not_read() -> None:
+    """With a full receive queue, libzmq would abort the process at its next heartbeat."""
+    here = Path(__file__).parent
+    environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
+    ended = subprocess.run([sys.executable, "-c", BUSY_NODE], env=environment, capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout) == (0, "200\n"), ended.stderr
 
 
 def test_a_seed_that_never_answers_is_given_up(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from processes import Start, WriteSpec
 
 from gossip.live.auditor import Auditor
 from gossip.live.find_swarm import find_swarm
-from gossip.protocol.interface.messages import QUEUE_MESSAGES
+from gossip.net import tcp
 
 STEPS = 1_500  # the last quarter of them is judged
 AUDITS = 8  # at most: one alone may be unclear, since invented losses can fit a little by chance
@@ -61,8 +61,8 @@ def test_a_member_is_dialed_again_that_closed_its_link_while_the_auditor_was_bus
     with Auditor(found.permit, found.endpoints) as auditor:
         auditor.refresh()
         (seen,) = auditor.living()
-        for _ in range(2 * QUEUE_MESSAGES):  # the answers fill the queue, as a swarm's news would in time
-            auditor._ask()
+        (link,) = auditor._transport._dialed.values()
+        tcp.cut(link._inflow.connection)
         first.wait_for("link_down", 60.0)
         shown = auditor.work_of(seen, 101_770)
     assert shown.work is not None, shown.why

@@ -26,7 +26,7 @@ COOLDOWN_UNITS = 60_000  # of a run's length: as fine as 3 bytes allow
 CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
-# Length of a link's queue, each way. libzmq counts messages instead of bytes, so this limits the memory that one link
+# Length of a link's send queue. libzmq counts messages instead of bytes, so this limits the memory that one link
 # can take: so many bodies. When the queue is full, `send` returns False. 32 lets a burst of small messages through.
 QUEUE_MESSAGES = 32
 CHUNKS_MAX = 100_000  # of a data set
