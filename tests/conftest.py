@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 
 import hypothesis
 import pytest
@@ -30,6 +31,8 @@ def pytest_configure(config: pytest.Config) -> None:
         suppress_health_check=[hypothesis.HealthCheck.too_slow],
     )
     hypothesis.settings.load_profile("gossip")
+    # Photos are trained on as pixels, whatever this machine has downloaded. tests/backbones has tests that undo this.
+    os.environ["HF_HUB_OFFLINE"] = "1"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

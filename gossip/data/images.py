@@ -20,7 +20,7 @@ from PIL import Image, ImageOps, ImageStat, UnidentifiedImageError
 from gossip.errors import DataError
 
 Shape = tuple[int, int, int]  # height, width, channels
-Fit = Literal["pad", "crop", "digit"]  # how a picture gets another shape: `read_image`
+Fit = Literal["pad", "crop", "digit", "photo"]  # how a picture gets another shape: `read_image`
 FORMATS = ("PNG", "JPEG", "GIF", "BMP", "WEBP", "TIFF", "PPM", "AVIF")  # pictures, not documents or fonts
 MODES = {1: "L", 3: "RGB"}  # by channels
 GREY_MODES = {"1", "L", "LA", "La", "I", "F"}
@@ -39,6 +39,7 @@ DAMAGE = (
     struct.error,
 )
 PIXELS_MAX = 90_000_000  # 360 MB once decoded
+DECODED_SIZES = 2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
 DIGIT_SHARE = 20 / 28  # of an image's side: the longer side of a digit, as in MNIST
 DIGIT_CONTRAST = 16  # levels; a picture with less has nothing drawn on it
 CONTRAST_RATIO = 4  # transparent drawings get a black background where it gives this many times the contrast of white
@@ -70,9 +71,9 @@ def read_image(
     source: a file's path or its content. shape: height, width, channels. exact: refuse a picture of another size;
     otherwise it is resized with its proportions kept. fit: "pad" shows all of it, and gives the rest of the image the
     colour of the picture's border; "crop" fills the image, and cuts off what is too much on both sides; "digit" is for
-    a single digit, as large and in the middle as those of MNIST. name: the picture's name in errors, by default the
-    path. Raises DataError for anything that is not a picture of reasonable
-    size.
+    a single digit, as large and in the middle as those of MNIST; "photo" crops too, with the bicubic filter of
+    pretrained networks, and decodes a large JPEG at a reduced size. name: the picture's name in errors, by default the
+    path. Raises DataError for anything that is not a picture of reasonable size.
     """
     height, width, channels = shape
     name = name or ("the picture" if isinstance(source, bytes) else str(source))
@@ -83,6 +84,8 @@ def read_image(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about odd metadata, and about sizes, which are checked here
             with Image.open(io.BytesIO(content), formats=_formats()) as file:
+                if fit == "photo":
+                    file.draft(None, (DECODED_SIZES * width, DECODED_SIZES * height))
                 if file.width * file.height > PIXELS_MAX:
                     raise Image.DecompressionBombError
                 if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
@@ -245,8 +248,8 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
     """The picture resized to (width, height), its proportions kept; unchanged where it has that size already."""
     if picture.size == size:
         return picture
-    if fit == "crop":
-        return ImageOps.fit(picture, size, Image.Resampling.LANCZOS)
+    if fit in ("crop", "photo"):
+        return ImageOps.fit(picture, size, Image.Resampling.LANCZOS if fit == "crop" else Image.Resampling.BICUBIC)
     if fit == "digit" and picture.mode == "L" and (digit := _centred(picture, size)):
         return digit
     ground = ground_of(np.atleast_3d(np.asarray(picture)))

@@ -117,6 +117,9 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
+    # Where the samples are features of photos: the backbone that computed them, and the checksum of its weights.
+    backbone: RecipeName | UnsetType = UNSET
+    backbone_sha256: Sha256 | UnsetType = UNSET
 
     @property
     def is_own(self) -> bool:
@@ -173,6 +176,10 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError("format own expects no files: each member brings its own data")
         if (self.columns or self.label) and not self.is_own:
             raise ValueError("expected columns and label only in format own")
+        if (self.backbone or self.backbone_sha256) and not (
+            self.backbone and self.backbone_sha256 and self.dtype == "float32" and not self.columns
+        ):
+            raise ValueError("expected backbone and backbone_sha256 together, with float32 features and no columns")
         if any(not low < high for _, low, high in self.columns or ()):
             raise ValueError("expected columns with two numbers, the lower one first")
         trained_on = {file.sha256 for file in self.files if file.role == "train_images"}

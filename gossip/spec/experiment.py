@@ -44,6 +44,8 @@ CANONICAL_BYTES_MAX = 49_152  # the whole spec travels to a joiner in one frame;
 ADDED_KEYS = (
     ("data", "share", ""),
     ("model", "torch", ()),
+    ("model", "backbone", ""),
+    ("model", "backbone_sha256", ""),
     ("train", "scaling", "none"),
     ("train", "early_stop_after", ""),
     ("train", "class_weights", "auto"),

@@ -40,6 +40,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     layers: Annotated[
         tuple[str, ...], Meta(max_length=256, description='a list like ["dense 128", "relu", "dense 10"]')
     ] = ()
+    backbone: Annotated[
+        str, Meta(max_length=1024, description="a frozen, pretrained network before the layers, such as dinov2-small")
+    ] = ""
+    backbone_sha256: Annotated[
+        str,
+        Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hex digits, of its weights; filled in for you"),
+    ] = ""
     init: Annotated[str, Meta(max_length=1024, description="the path of a model.safetensors to begin with")] = ""
     init_sha256: Annotated[
         str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hex digits, the SHA-256 of init; filled in for you")

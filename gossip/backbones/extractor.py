@@ -1,0 +1,66 @@
+"""Turns photos into features with a backbone."""
+
+from __future__ import annotations
+
+import importlib
+import threading
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones import weights
+from gossip.backbones.catalog import Backbone
+from gossip.data.images import read_image, resize_pixels
+from gossip.util.limits import available_cores
+
+Photo = str | Path | bytes | NDArray[np.uint8]
+"""A picture file, by its path or its content; or uint8[height, width, 1 or 3] of any size."""
+
+
+class Network(Protocol):
+    """A backbone's forward pass. Its class is called with the weights, as `weights.tensors` gives them."""
+
+    def features(self, pixels: NDArray[np.uint8]) -> NDArray[np.float32]:
+        """float32[features] of uint8[side, side, 3]. Uses one core and releases the GIL; threads call it at once."""
+
+
+class Extractor:
+    """A backbone that is loaded when it is first needed. Several threads may use it at once."""
+
+    def __init__(self, backbone: Backbone) -> None:
+        self.backbone = backbone
+        self._network: Network | None = None
+        self._loading = threading.Lock()
+
+    def load(self) -> Network:
+        """Download the weights if they are not here, and read them. Raises DataError."""
+        with self._loading:
+            if self._network is None:
+                tensors = weights.tensors(self.backbone)
+                self._network = importlib.import_module(self.backbone.module).Network(tensors)
+            return self._network
+
+    def pixels(self, photo: Photo) -> NDArray[np.uint8]:
+        """What the backbone sees: the upright photo's central square, uint8[side, side, 3]. Raises DataError."""
+        if isinstance(photo, np.ndarray):
+            return resize_pixels(photo, self.backbone.shape, "photo")
+        return read_image(photo, self.backbone.shape, fit="photo")
+
+    def features(self, photo: Photo) -> NDArray[np.float32]:
+        """A photo as a sample: float32[1, features, 1], of length 1. Raises DataError."""
+        features = self.load().features(np.ascontiguousarray(self.pixels(photo)))
+        length = max(float(np.linalg.norm(features)), 1e-12)
+        return (features / np.float32(length)).reshape(1, -1, 1)
+
+    def features_of_all(self, photos: Iterable[Photo]) -> NDArray[np.float32]:
+        """float32[n, 1, features, 1], computed on all cores. Raises DataError."""
+        self.load()
+        pool = ThreadPoolExecutor(available_cores())
+        try:
+            return np.stack(list(pool.map(self.features, photos)))
+        finally:
+            pool.shutdown(cancel_futures=True)

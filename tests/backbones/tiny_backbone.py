@@ -1,0 +1,67 @@
+"""A backbone for tests that need no download: the mean colours of a picture's quarters, times a random matrix."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from gossip.backbones import weights
+from gossip.backbones.catalog import BACKBONES, Backbone
+
+COLOURS = {"red": (200, 40, 40), "green": (40, 200, 40), "blue": (40, 40, 200)}
+MATRIX = np.random.RandomState(0).standard_normal((12, 24)).astype("<f4")
+_HEADER = json.dumps({"matrix": {"dtype": "F32", "shape": MATRIX.shape, "data_offsets": [0, MATRIX.nbytes]}}).encode()
+WEIGHTS = len(_HEADER).to_bytes(8, "little") + _HEADER + MATRIX.tobytes()
+TINY = Backbone(
+    name="tiny",
+    repository="tests/tiny",
+    revision="0" * 40,
+    bytes=len(WEIGHTS),
+    sha256=hashlib.sha256(WEIGHTS).hexdigest(),
+    licence="MIT",
+    module=__name__,
+    side=32,
+    features=24,
+    gflop=1e-6,
+)
+
+
+class Network:
+    calls = 0  # of `features`, by all instances
+
+    def __init__(self, tensors: dict[str, np.ndarray]) -> None:
+        self._matrix = tensors["matrix"]
+
+    def features(self, pixels: np.ndarray) -> np.ndarray:
+        Network.calls += 1
+        quarters = pixels.reshape(2, 16, 2, 16, 3).mean(axis=(1, 3), dtype=np.float32)
+        return (quarters.ravel() / 255 - 0.5) @ self._matrix
+
+
+def install(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Backbone:
+    """Make TINY this process's only backbone, with its weights in a new cache under `folder`."""
+    monkeypatch.setenv("GOSSIP_CACHE", str(folder / "cache"))
+    monkeypatch.setattr(Network, "calls", 0)
+    for name in [*BACKBONES]:
+        monkeypatch.delitem(BACKBONES, name)
+    monkeypatch.setitem(BACKBONES, TINY.name, TINY)
+    (folder / "tiny").mkdir()
+    (folder / "tiny" / "model.safetensors").write_bytes(WEIGHTS)
+    weights.named(str(folder / "tiny"))
+    return TINY
+
+
+def write_photos(folder: Path, classes: tuple[str, ...] = tuple(COLOURS), count: int = 10, seed: int = 0) -> Path:
+    """A subfolder for each of these COLOURS, with noisy JPEGs of 96 by 72 pixels. Returns `folder`."""
+    for name in classes:
+        (folder / name).mkdir(parents=True, exist_ok=True)
+        for number in range(count):
+            noise = np.random.RandomState([seed, number, *COLOURS[name]]).randint(-40, 40, (3, 4, 3))
+            picture = Image.fromarray((noise + COLOURS[name]).astype(np.uint8)).resize((96, 72))
+            picture.save(folder / name / f"{seed}-{number}.jpg")
+    return folder
