@@ -27,6 +27,7 @@ from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
 from gossip.protocol.exchanging.momentum import momentum_refusal
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
+from gossip.spec.backbone_keys import with_backbone_of
 from gossip.spec.initial_model import checked
 from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, TrainSpec
 from gossip.spec.units import bytes_of, bytes_per_s_of, seconds_of
@@ -383,6 +384,10 @@ def _experiment(
         recipe = recipe or find_recipe(data.recipe, beside)
     except SpecError as error:
         raise SpecError(f"{source}: data.recipe = {data.recipe!r}: {error}") from error
+    try:
+        model = sections["model"] = with_backbone_of(recipe, model, train)
+    except SpecError as error:
+        raise SpecError(f"{source}: {error}") from error
     classes = len(recipe.classes)
     checks: tuple[tuple[str, Any, Callable[[], object]], ...] = (
         ("data.partition", data.partition, lambda: parse_partition(data.partition).check(classes, data.shards)),

@@ -1,0 +1,64 @@
+"""model.backbone and its checksum in experiments."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip import spec
+from gossip.data.recipes import Recipe
+from gossip.errors import SpecError
+
+
+def on_features(folder: Path, changes: dict[str, Any] | None = None, sha256: str = "a" * 64) -> spec.Experiment:
+    """An experiment on the features of a backbone that the catalog lacks."""
+    recipe = Recipe(
+        name="photos",
+        format="float-own",
+        shape=(1, 24, 1),
+        classes=("cat", "dog"),
+        mean=(0,),
+        std=(0.1,),
+        train_samples=1,
+        test_samples=1,
+        backbone="future-net",
+        backbone_sha256=sha256,
+    )
+    (folder / "recipe.toml").write_text(spec.recipe_to_toml(recipe))
+    table = {"data": {"recipe": "recipe.toml", "shards": 1}, "model": {"layers": ["dense classes"]}}
+    return spec.from_table(table, changes, beside=folder)
+
+
+def test_the_recipe_fills_in_the_backbone_and_its_checksum_is_hashed(tmp_path: Path) -> None:
+    experiment = on_features(tmp_path)
+    shared = json.loads(experiment.canonical())["model"]
+    assert (shared["backbone"], shared["backbone_sha256"]) == ("future-net", "a" * 64)
+    assert spec.from_canonical(experiment.canonical()).hash == experiment.hash
+    assert spec.parse(experiment.to_toml(), tmp_path / "spec.toml").hash == experiment.hash
+    assert on_features(tmp_path, {"model.backbone": "future-net"}).hash == experiment.hash
+    assert on_features(tmp_path, sha256="b" * 64).hash != experiment.hash
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"model.backbone": "mobilenetv3-large"}, "future-net computed.*train DATA --backbone mobilenetv3-large"),
+        ({"model.backbone": "none"}, "gossip train DATA --backbone none"),
+        ({"model.backbone_sha256": "b" * 64}, "other weights of future-net.*remove model.backbone_sha256"),
+        ({"train.augment": ["crop 4"]}, "cannot be augmented; remove train.augment"),
+        ({"model.layers": [], "model.torch": ["weight 2x24"]}, "not a PyTorch model"),
+    ],
+)
+def test_what_does_not_go_with_features_is_refused(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
+    with pytest.raises(SpecError, match=told):
+        on_features(tmp_path, changes)
+
+
+def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:
+    """Released versions read both forms, and refuse keys that they do not know."""
+    plain, none = spec.load("mnist"), spec.load("mnist", {"model.backbone": "none"})
+    assert plain == none
+    assert "backbone" not in none.to_toml() + none.canonical().decode()
