@@ -59,6 +59,6 @@ def test_what_does_not_go_with_features_is_refused(tmp_path: Path, changes: dict
 
 def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:
     """Released versions read both forms, and refuse keys that they do not know."""
-    plain, none = spec.load("mnist"), spec.load("mnist", {"model.backbone": "none"})
+    plain, none = spec.load("mnist-mlp"), spec.load("mnist-mlp", {"model.backbone": "none"})
     assert plain == none
     assert "backbone" not in none.to_toml() + none.canonical().decode()
