@@ -2,9 +2,10 @@
 
 The tensors have their names in the layout. The file's metadata holds, as JSON, all else that is needed to use them: the
 layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
-features. It also holds the experiment, for information, and a digest over all of it. So a file can be loaded without
-its run folder, on another machine, or by a later version; if not, one sentence says why. An earlier version ignores
-what it does not know of in the description. Knows bytes and layers; does not know run folders or data sets.
+features; for a model of photos, the backbone before its layers. It also holds the experiment, for information, and a
+digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; if
+not, one sentence says why. An earlier version ignores what it does not know of in the description. Knows bytes and
+layers; does not know run folders or data sets.
 """
 
 from __future__ import annotations
@@ -30,12 +31,16 @@ from gossip.models.layout import Slot, layout_of, named_parameters
 if TYPE_CHECKING:
     from gossip.models.model import Model
 
-FORMAT, FORMAT_NUMBER = "gossip-", 3
-FORMAT_OF_PIXELS = 2  # earlier versions read it. They must refuse a model of features, whose rows they would clip
+FORMAT, FORMAT_NUMBER = "gossip-", 4
+# A file has the lowest format that describes it, so that an earlier version reads it or refuses it, and never misreads
+# it: it would clip features like pixels, and take a backbone's features for a table's.
+FORMAT_OF_PIXELS, FORMAT_OF_FEATURES, FORMAT_WITH_BACKBONE = 2, 3, 4
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
+FEATURES_MAX = 8192  # of a backbone; they lie in one row
 _LENGTH = struct.Struct("<Q")
 
 Side = Annotated[int, Meta(ge=1, le=1024)]
+Width = Annotated[int, Meta(ge=1, le=FEATURES_MAX)]
 Numbers = Annotated[tuple[float, ...], Meta(min_length=1, max_length=4)]
 Column = tuple[str, float, float]  # of a table: a number's name, and its usual range
 Dtype = Literal["uint8", "float32"]
@@ -45,17 +50,20 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """What a file says of its model. mean, std: of pixels between 0 and 1, one number per channel.
 
     columns: of the table that it was trained on, a value each; () for pictures. label: the column with the classes.
-    dtype: of the samples that it was trained on, pixels or features.
+    dtype: of the samples that it was trained on, pixels or features. backbone, backbone_sha256: the frozen network that
+    turns a photo into the layers' input, and the checksum of its weights, which are not in the file; "" for none.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]
-    input: tuple[Side, Side, Annotated[int, Meta(ge=1, le=4)]]
+    input: tuple[Side, Width, Annotated[int, Meta(ge=1, le=4)]]
     classes: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(min_length=2, max_length=65_536)]
     mean: Numbers
     std: Numbers
     columns: tuple[Column, ...] = ()
     label: str = ""
     dtype: Dtype = "uint8"
+    backbone: Annotated[str, Meta(pattern=r"^[\w.-]{0,64}\Z")] = ""
+    backbone_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
 
     def __post_init__(self) -> None:
         """Check what the types cannot express. msgspec turns the ValueError into its ValidationError."""
@@ -67,6 +75,10 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             raise ValueError(f"{len(self.columns)} columns, expected at most one for each of {math.prod(self.input)}")
         if not all(low < high and math.isfinite(high - low) for _, low, high in self.columns):
             raise ValueError("expected columns that each have a finite range")
+        if (self.backbone or self.backbone_sha256) and not (
+            self.backbone and self.backbone_sha256 and self.dtype == "float32" and not self.columns
+        ):
+            raise ValueError("expected backbone and backbone_sha256 together, with float32 features and no columns")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -82,10 +94,12 @@ class PortableModel:
     columns: tuple[Column, ...] = ()  # as in Description
     label: str = ""
     dtype: Dtype = "uint8"
+    backbone: str = ""  # as in Description
+    backbone_sha256: str = ""
 
     @property
     def shape(self) -> Shape:
-        """Of an image: height, width, channels."""
+        """Of the layers' input: height, width, channels. With a backbone: 1, its features, 1."""
         return self.layers[0].input
 
     @property
@@ -110,8 +124,10 @@ def pack(
     columns: Sequence[Column] = (),
     label: str = "",
     dtype: Dtype = "uint8",
+    backbone: str = "",
+    backbone_sha256: str = "",
 ) -> bytes:
-    """The file's bytes. x: float32, at least as long as the layers need. columns, label, dtype: as in Description.
+    """The file's bytes. x: float32, at least as long as the layers need. From columns on: as in Description.
 
     Columns that the header has no room for, some 20,000, are left out: then their scales are only in the prepared data.
     """
@@ -124,12 +140,14 @@ def pack(
         columns=tuple(columns),
         label=label,
         dtype=dtype,
+        backbone=backbone,
+        backbone_sha256=backbone_sha256,
     )
     layout = layout_of(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
     texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
-    number = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_NUMBER
+    number = FORMAT_WITH_BACKBONE if backbone else FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
     metadata = {"format": f"{FORMAT}{number}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
@@ -218,6 +236,8 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         described.columns,
         described.label,
         described.dtype,
+        described.backbone,
+        described.backbone_sha256,
     )
 
 

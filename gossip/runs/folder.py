@@ -178,7 +178,14 @@ class RunFolder:
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
-        texts = experiment.canonical(), columns, label, recipe.dtype
+        texts = (
+            experiment.canonical(),
+            columns,
+            label,
+            recipe.dtype,
+            recipe.backbone or "",
+            recipe.backbone_sha256 or "",
+        )
         data = portable.pack(model.layers, recipe.classes, recipe.mean, recipe.std, x, *texts)
         self._write(self.model.name, data)
 

@@ -99,9 +99,10 @@ def _is_paused(log: RunHistory) -> bool:
 
 
 def _is_of_table(spec: Mapping[str, Any]) -> bool:
-    """Whether the samples are rows of a table: they are images of one line of pixels."""
-    shape = _table(spec.get("recipe")).get("shape")
-    return isinstance(shape, list) and shape[:1] == [1]
+    """Whether the samples are rows of a table: they are images of one line of pixels, as a backbone's features are."""
+    recipe = _table(spec.get("recipe"))
+    shape = recipe.get("shape")
+    return isinstance(shape, list) and shape[:1] == [1] and not recipe.get("backbone")
 
 
 def _trained_by(path: Path, job: Mapping[str, Any]) -> str:

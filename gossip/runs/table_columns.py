@@ -17,6 +17,8 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
 
     The name is known only where the table was prepared, not where its chunks came from other machines.
     """
+    if recipe.backbone:
+        return (), ""
     if recipe.columns:  # of a swarm whose members each have their own table
         return recipe.columns, recipe.label or ""
     manifest = manifest_here(recipe, data_dir)

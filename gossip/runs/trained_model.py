@@ -73,7 +73,8 @@ class TrainedModel:
     @property
     def is_of_table(self) -> bool:
         """Whether it was trained on the rows of a table, and so cannot tell what a picture shows."""
-        return bool(self.columns) or self.shape[0] == 1  # a row of up to 1,024 numbers lies in one line of pixels
+        # A row of up to 1,024 numbers lies in one line of pixels.
+        return not self.found.backbone and (bool(self.columns) or self.shape[0] == 1)
 
     @property
     def parameters(self) -> Mapping[str, NDArray[np.float32]]:
@@ -216,7 +217,10 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
     found = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
-    return TrainedModel(path, replace(found, dtype=recipe.dtype), recipe, run.notes().get("data_dir", ""))
+    found = replace(
+        found, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
+    )
+    return TrainedModel(path, found, recipe, run.notes().get("data_dir", ""))
 
 
 def model_file(name: str | Path) -> Path:

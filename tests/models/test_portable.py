@@ -55,6 +55,16 @@ def test_every_preset_comes_back_as_it_was(tmp_path: Path, preset: str) -> None:
     assert found.x.tobytes() == x.tobytes()
 
 
+def test_only_a_file_with_a_backbone_has_the_format_that_earlier_versions_refuse(tmp_path: Path) -> None:
+    layers = resolve_layers(("dense classes",), (1, 1280, 1), 3)
+    head = layers, CLASSES, (0,), (0.05,), np.ones(1281 * 3, np.float32)
+    named = pack(*head, dtype="float32", backbone="tiny", backbone_sha256="ab" * 32)
+    found = reads(tmp_path / "model", named)
+    assert (found.backbone, found.backbone_sha256, found.shape) == ("tiny", "ab" * 32, (1, 1280, 1))
+    assert b'"gossip-4"' in named and b'"gossip-3"' in pack(*head, dtype="float32") and b'"gossip-2"' in FILE
+    assert b"backbone" not in FILE + pack(*head, dtype="float32")
+
+
 def test_what_it_says_is_enough_to_use_it(tmp_path: Path) -> None:
     images = np.random.default_rng(2).integers(0, 256, (40, 5, 5, 2), np.uint8)
     labels = np.zeros(40, np.uint8)
@@ -124,7 +134,7 @@ BAD = {
     "huge header": (struct.pack("<Q", 2**60) + FILE[8:], "its header claims 1,152,921,504,606,846,976 bytes"),
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
-    "newer": (changed(_set("__metadata__/format", "gossip-4")), "written by a newer gossip in format 4.*update gossip"),
+    "newer": (changed(_set("__metadata__/format", "gossip-5")), "written by a newer gossip in format 5.*update gossip"),
     "strange format": (changed(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "lying shape": (
         changed(_set("0.conv.weight/shape", [2, 3, 3, 3])),
@@ -143,6 +153,7 @@ BAD = {
     "no deviation": (_describe(std=[0, 1]), "a std above 0"),
     "no range": (_describe(columns=[["a", 1, 1]]), "columns that each have a finite range"),
     "more columns than pixels": (_describe(columns=[["a", 0, 1]] * 51), "51 columns, expected at most one for each"),
+    "a backbone without its checksum": (_describe(backbone="tiny"), "backbone and backbone_sha256 together"),
     "mean of grey": (_describe(mean=[0.5]), "one number per channel"),
     "another text": (_describe(mean=[0.5, 0.5]), "do not match its digest"),
     "another number": (FILE[:-4] + struct.pack("<f", 3.25), "do not match its digest"),
