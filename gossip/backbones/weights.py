@@ -20,6 +20,19 @@ from gossip.util.atomic_files import write_atomically
 FILE = "model.safetensors"
 
 
+class WeightsError(DataError):
+    """A backbone's weights are not on this machine, and cannot be downloaded.
+
+    reason: a short clause, such as "huggingface.co cannot be reached". is_offline: the hub is switched off, cannot be
+    reached or does not offer the file; False for a full disk, and for a download that broke off or was altered.
+    """
+
+    def __init__(self, text: str, reason: str = "", is_offline: bool = False) -> None:
+        super().__init__(text)
+        self.reason = reason
+        self.is_offline = is_offline
+
+
 def named(text: str) -> Backbone | None:
     """The backbone that a user means by a name, or by a folder with its weights; None for "none".
 
@@ -32,23 +45,24 @@ def named(text: str) -> Backbone | None:
     content = (Path(text) / FILE).read_bytes()
     for backbone in BACKBONES.values():
         if backbone.sha256 == hashlib.sha256(content).hexdigest():
-            _cached(backbone).parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(_cached(backbone), content)
+            cache_file(backbone).parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(cache_file(backbone), content)
             return backbone
     raise SpecError(f"{text}: not the weights of a known backbone; expected those of {', '.join(BACKBONES)}")
 
 
 def is_here(backbone: Backbone) -> bool:
     """Whether `fetch` probably needs no network. Reads no file."""
-    return _cached(backbone).is_file()
+    return cache_file(backbone).is_file()
 
 
 def fetch(backbone: Backbone) -> Path:
     """The file with the weights, downloaded if it is not here. Raises DataError."""
-    path = _cached(backbone)
+    path = cache_file(backbone)
     if not path.is_file():
         if os.environ.get("HF_HUB_OFFLINE"):
-            raise DataError(f"the weights of {backbone.name} are not on this machine, and HF_HUB_OFFLINE is set")
+            reason = "HF_HUB_OFFLINE is set"
+            raise WeightsError(f"the weights of {backbone.name} are not on this machine, and {reason}", reason, True)
         url = f"https://huggingface.co/{backbone.repository}/resolve/{backbone.revision}/{FILE}"
         file = RecipeFile(role="manifest", name=FILE, bytes=backbone.bytes, sha256=backbone.sha256, urls=(url,))
         content = download(file, path.with_suffix(".part"), lambda name, done, total: None)
@@ -69,5 +83,5 @@ def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
     return found
 
 
-def _cached(backbone: Backbone) -> Path:
+def cache_file(backbone: Backbone) -> Path:
     return cache_folder() / "backbones" / f"{backbone.name}-{backbone.sha256[:8]}.safetensors"

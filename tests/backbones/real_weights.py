@@ -1,0 +1,52 @@
+"""The real weights, for slow tests: `from real_weights import real_weights as real_weights`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from gossip.backbones import weights
+from gossip.backbones.catalog import BACKBONES, Backbone
+
+
+@pytest.fixture
+def real_weights(
+    monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Callable[[str], Backbone]:
+    """`real_weights(name)` gives that backbone, whose weights this process and its children then find without the hub.
+
+    They are downloaded once for all tests, into $GOSSIP_CACHE or pytest's cache; the test is skipped if the hub cannot
+    be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run. A child
+    with another GOSSIP_CACHE finds the weights through HF_HUB_CACHE.
+    """
+    shared = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
+    own = tmp_path_factory.mktemp("real-weights")
+    monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+    monkeypatch.setenv("GOSSIP_CACHE", str(own / "cache"))
+    monkeypatch.setenv("HF_HUB_CACHE", str(own / "hub"))
+
+    def provide(name: str) -> Backbone:
+        backbone = BACKBONES[name]
+        with monkeypatch.context() as patch:
+            patch.setenv("GOSSIP_CACHE", shared)
+            try:
+                path = weights.fetch(backbone).resolve()
+            except weights.WeightsError as error:
+                if not error.is_offline:
+                    raise
+                pytest.skip(f"no weights of {name}: {error.reason}")
+        blobs = own / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
+        _link(blobs / backbone.sha256, path)
+        _link(weights.cache_file(backbone), path)
+        return backbone
+
+    return provide
+
+
+def _link(link: Path, target: Path) -> None:
+    if not link.exists():
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(target)
