@@ -1,0 +1,42 @@
+"""What the prepared weights of all backbones consist of. The forward passes and the ONNX export read the same ones."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float32]
+Tensors = Mapping[str, Floats]
+"""Weights by their names in the file, as `weights.tensors` gives them."""
+
+# A network reads (pixels / 255 - MEAN) / STD: ImageNet's statistics of red, green and blue.
+MEAN = np.array([0.485, 0.456, 0.406], np.float32)
+STD = np.array([0.229, 0.224, 0.225], np.float32)
+
+
+class Layer(NamedTuple):
+    """Weights in PyTorch's layout, and bias: float32[outputs].
+
+    weight: float32[outputs, inputs] of a dense layer, [outputs, inputs / groups, height, width] of a convolution, and
+    [outputs] of a layer normalisation.
+    """
+
+    weight: Floats
+    bias: Floats
+
+    @classmethod
+    def named(cls, tensors: Tensors, name: str) -> Layer:
+        """The tensors NAME.weight and NAME.bias."""
+        return cls(tensors[f"{name}.weight"], tensors[f"{name}.bias"])
+
+    def scaled(self, factors: Floats) -> Layer:
+        """The layer whose outputs are this one's times factors: float32[outputs]."""
+        return Layer(self.weight * factors.reshape(-1, *[1] * (self.weight.ndim - 1)), self.bias * factors)
+
+
+def normalised(pixels: NDArray[np.uint8]) -> Floats:
+    """What a network reads, of uint8[..., 3]."""
+    return (pixels / np.float32(255) - MEAN) / STD
