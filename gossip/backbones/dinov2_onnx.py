@@ -1,0 +1,71 @@
+"""DINOv2-small as ONNX nodes, in the patterns that runtimes fuse. Tokens are float32[n, tokens, width]."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gossip.backbones.dinov2_weights import EPSILON, HEADS, PATCH, Block, prepare
+from gossip.backbones.layers import Layer, Tensors
+from gossip.backbones.onnx_graph import Graph
+
+
+def add_network(graph: Graph, tensors: Tensors) -> None:
+    """See `onnx_graph`."""
+    weights = prepare(tensors)
+    tokens, width = weights.positions.shape
+    graph.add("Conv", *map(graph.constant, weights.patches), kernel_shape=[PATCH] * 2, strides=[PATCH] * 2)
+    graph.add("Reshape", graph.integers(0, width, tokens - 1))
+    graph.add("Transpose", perm=[0, 2, 1])
+    # The class token is added to a row of zeros, together with its position. Concat would need the batch size.
+    graph.add("Pad", graph.integers(0, 1, 0, 0, 0, 0))
+    positions = weights.positions.copy()
+    positions[0] += weights.class_token
+    graph.add("Add", graph.constant(positions))
+    for block in weights.blocks:
+        _attention(graph, block, tokens, width)
+        _perceptron(graph, block)
+    graph.add("Gather", graph.constant(np.array(0, np.int64)), axis=1)
+    _norm(graph, weights.norm)
+
+
+def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
+    before, normalised = graph.newest, _norm(graph, block.norm1)
+
+    def heads(layer: Layer, order: list[int]) -> str:
+        _dense(graph, layer, normalised)
+        graph.add("Reshape", graph.integers(0, tokens, HEADS, width // HEADS))
+        return graph.add("Transpose", perm=order)
+
+    query = heads(block.query.scaled(np.full(width, (width // HEADS) ** -0.5, np.float32)), [0, 2, 1, 3])
+    key, value = heads(block.key, [0, 2, 3, 1]), heads(block.value, [0, 2, 1, 3])
+    graph.add("MatMul", key, read=query)
+    graph.add("Softmax", axis=-1)
+    graph.add("MatMul", value)
+    graph.add("Transpose", perm=[0, 2, 1, 3])
+    graph.add("Reshape", graph.integers(0, tokens, width))
+    _dense(graph, block.output)
+    graph.add("Add", before)
+
+
+def _perceptron(graph: Graph, block: Block) -> None:
+    """ONNX has the operator Gelu only from opset 20 on; runtimes recognise these five nodes as it."""
+    before = graph.newest
+    _norm(graph, block.norm2)
+    hidden = _dense(graph, block.fc1)
+    graph.add("Div", graph.scalar(math.sqrt(2)))
+    graph.add("Erf")
+    graph.add("Mul", graph.add("Add", graph.scalar(1)), read=hidden)
+    graph.add("Mul", graph.scalar(0.5))
+    _dense(graph, block.fc2)
+    graph.add("Add", before)
+
+
+def _dense(graph: Graph, layer: Layer, read: str = "") -> str:
+    graph.add("MatMul", graph.constant(layer.weight.T), read=read)
+    return graph.add("Add", graph.constant(layer.bias))
+
+
+def _norm(graph: Graph, layer: Layer) -> str:
+    return graph.add("LayerNormalization", *map(graph.constant, layer), axis=-1, epsilon=EPSILON)
