@@ -54,11 +54,12 @@ class MainLoop:
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
         stages = EffectStages(trainer, ledger.record_gain, save)
+        is_loop = bool(experiment.model.torch)
+        step_s_min = 0.0 if is_loop else experiment.train.step_s_min
         self.workers = LiveWorkers(
-            trainer, stages, experiment.exchange.every_steps_first, self._inbox.put, transport.wake
+            trainer, stages, experiment.exchange.every_steps_first, self._inbox.put, transport.wake, step_s_min
         )
         settings = run_settings(experiment, replica.fragments)
-        is_loop = bool(experiment.model.torch)
         if not replica.shares_momentum:
             settings = replace(settings, momentum=0.0)
         if is_loop:  # the experiment does not know its members' optimizers

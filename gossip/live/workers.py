@@ -1,8 +1,8 @@
 """A node's three worker threads: one for the trainer, one encodes and decodes messages, one writes to the disk.
 
 The trainer's thread owns the parameters. Between two steps it does the jobs in its mailbox, and it waits there only
-while training is stopped. Jobs of an exchange need not wait for the end of a long step. Kernels release the GIL, so the
-codec thread and the network run beside them.
+while training is stopped or `train.steps_per_s` delays the next step. Jobs of an exchange need not wait for the end of
+a long step. Kernels release the GIL, so the codec thread and the network run beside them.
 
 An exchange of a small model costs little arithmetic. Most of its time goes into waking threads whose code has left the
 CPU's caches during the last step. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main
@@ -46,10 +46,12 @@ class LiveWorkers:
         every_steps: int,
         deliver: Callable[[ev.Input], None],
         wake: Callable[[], None] = lambda: None,
+        step_s_min: float = 0.0,
     ) -> None:
         """every_steps: between two exchanges, until the core has measured how long steps take.
 
         deliver: queues an answer. wake: has the queue read; it follows each answer, or several in quick succession.
+        step_s_min: the shortest time from one step to the next.
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
         self.is_still_saving = False  # after `close`: the disk took too long
@@ -63,6 +65,7 @@ class LiveWorkers:
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
         trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
         self._is_stepping = False
+        self._step_s_min, self._step_at = step_s_min, 0.0
         self._threads = [
             threading.Thread(target=self._guard, args=(self._run_trainer,), name="trainer", daemon=True),
             *(
@@ -164,12 +167,16 @@ class LiveWorkers:
         flush_denormals()
         mailbox, trainer = self._mailboxes[Where.TRAINER], self._trainer
         while True:
+            wait_s = None
             if mailbox.empty():
                 self._wake_if_due()
-                if self._is_stepping:
+                if self._is_stepping and (wait_s := self._step_at - time.monotonic()) <= 0:
                     self._step()
                     continue
-            job = mailbox.get()
+            try:
+                job = mailbox.get(timeout=wait_s)
+            except queue.Empty:
+                continue
             if not isinstance(job, _Once):  # any other job may take long
                 self._wake_if_due()
             if job is None:
@@ -180,6 +187,7 @@ class LiveWorkers:
                 self._exchange_jobs.popleft()
 
     def _step(self) -> None:
+        self._step_at = time.monotonic() + self._step_s_min
         if (report := self._trainer.advance()) is not None:
             if isinstance(report, ev.TrainingFailed):
                 self._is_stepping, self.has_diverged = False, True

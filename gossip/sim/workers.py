@@ -40,6 +40,7 @@ class InlineWorkers:
         self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._initial_batch = trainer.batch
         self._ready_at = 0.0
+        self._idle_until = 0.0  # `train.steps_per_s` delays the next step until then
 
     def submit(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.StartTraining):
@@ -51,7 +52,7 @@ class InlineWorkers:
             self._end_of_step()
             self._is_stepping = False
             self._generation += 1
-        elif self._is_stepping:
+        elif self._is_stepping and self._world.now() >= self._idle_until:
             self._waiting.append(effect)
         else:
             self._do(effect)
@@ -97,7 +98,9 @@ class InlineWorkers:
         self._world.after(self._ready_at - self._world.now(), self._deliver, value)
 
     def _schedule_step(self, generation: int) -> None:
-        takes_s, self._owed_s = self._step_s + self._owed_s, 0.0
+        busy_s, self._owed_s = self._step_s + self._owed_s, 0.0
+        takes_s = max(busy_s, self._trainer.step_s_min)
+        self._idle_until = self._world.now() + (takes_s - busy_s)
         self._world.after(takes_s, self._step, generation, takes_s)
 
     def _step(self, generation: int, took_s: float) -> None:
@@ -115,7 +118,8 @@ class InlineWorkers:
         self._end_of_step()
         if self._trainer.report_is_due(self._stepped_s):
             mean, self._trainer.longest_gap_s = self._losses / self._steps, self._step_s
-            step_s = self._stepped_s / self._steps if self._pace.charged else self._step_s
+            modelled_s = max(self._step_s, self._trainer.step_s_min)
+            step_s = self._stepped_s / self._steps if self._pace.charged else modelled_s
             self._losses, self._stepped_s, self._steps = 0.0, 0.0, 0
             self._deliver(self._trainer.report(mean, step_s, self._step_s))
         self._schedule_step(generation)

@@ -50,6 +50,7 @@ ADDED_KEYS = (
     ("train", "scaling", "none"),
     ("train", "early_stop_after", ""),
     ("train", "class_weights", "auto"),
+    ("train", "steps_per_s", 0.0),
 )
 
 

@@ -82,6 +82,10 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         str,
         Meta(description='a time such as "2 min", from which on the run ends once it stops improving; "" for never'),
     ] = ""
+    steps_per_s: Annotated[
+        float,
+        Meta(ge=0, le=1e6, description="the most steps that a node makes in a second, up to 1000000; 0 for no limit"),
+    ] = 0.0
     batch: Annotated[
         Annotated[int, Meta(ge=1, le=65_536)] | Literal["auto"],
         Meta(description='a whole number from 1 to 65536, or "auto"'),
@@ -125,6 +129,11 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def early_stop_after_s(self) -> float:
         """The run time from which on the run ends once the common model stops improving; inf for never."""
         return seconds_of(self.early_stop_after) if self.early_stop_after else math.inf
+
+    @property
+    def step_s_min(self) -> float:
+        """The shortest time from one step to the next; 0 for no limit."""
+        return 1 / self.steps_per_s if self.steps_per_s else 0.0
 
     @property
     def batch_first(self) -> int:

@@ -115,6 +115,7 @@ class Trainer:
         self.steps = 0
         self.samples = 0
         self.progress = self._progress_told = self._progress_per_step = 0.0
+        self.step_s_min = spec.step_s_min  # for the workers, which call `advance` or `step`
         self.period = 1  # steps between two reports, as the node's pace asks
         self.exchange_cpu = ExchangeCpu()
         self.longest_gap_s = 0.0

@@ -36,12 +36,13 @@ def make_trainer(order_seed: int = 1) -> Trainer:
 class Loop:
     """The engine's side: takes what the workers deliver, but only when they wake it."""
 
-    def __init__(self, trainer: Trainer, every_steps: int = 2) -> None:
+    def __init__(self, trainer: Trainer, every_steps: int = 2, step_s_min: float = 0.0) -> None:
         self.inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         self.wakes = 0
         self._delivered: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         self._waking = threading.Lock()
-        self.workers = LiveWorkers(trainer, EffectStages(trainer), every_steps, self._delivered.put, self._wake)
+        stages = EffectStages(trainer)
+        self.workers = LiveWorkers(trainer, stages, every_steps, self._delivered.put, self._wake, step_s_min)
 
     def _wake(self) -> None:
         with self._waking:
@@ -68,6 +69,18 @@ def test_an_evaluation_says_how_long_it_took() -> None:
     loop.workers.submit(ev.Evaluate(full=False))
     assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.monotonic() - began
     loop.workers.close()
+
+
+def test_a_limit_on_the_rate_of_steps_delays_steps_but_no_exchange() -> None:
+    trainer = make_trainer()
+    loop = Loop(trainer, every_steps=1, step_s_min=10 * WITHIN_S)
+    loop.workers.submit(ev.StartTraining(0))
+    loop.wait_for(ev.StepsDone)
+    for number in range(3):
+        loop.workers.submit(ev.PickBlocks(number, 0.1, False))
+        assert loop.wait_for(ev.OfferReady).exchange_id == number
+    assert loop.workers.close(WITHIN_S)
+    assert trainer.steps == 1
 
 
 def test_steps_are_reported_and_stop_when_told() -> None:

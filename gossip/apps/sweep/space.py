@@ -37,6 +37,7 @@ REFUSED = {
     "data.shards": f"a trial trains one node on all shards: it {_WORTHLESS}",
     "model.init_sha256": "it follows from model.init",
     "train.time": "a trial ends after a set number of samples, so that the machine's load does not affect the result",
+    "train.steps_per_s": _WORTHLESS,
     "train.target_accuracy": "a trial ends after its samples",
     "train.early_stop_after": "a trial ends after its samples, or early with --stop-early",
     "train.plateau": "a trial ends after its samples, or early with --stop-early",
