@@ -106,7 +106,9 @@ class Run:
         return [moment._asdict() for moment in moments_of(read_events(RunFolder(self.folder).events))]
 
 
-def experiment(source: Source, changes: Mapping[str, Any] | Images | None = None, *, nodes: int = 4) -> Experiment:
+def experiment(
+    source: Source, changes: Mapping[str, Any] | Images | None = None, *, nodes: int = 4, backbone: str = ""
+) -> Experiment:
     """What to train. source: the name of an experiment that gossip comes with, a file, or the file's values in Python.
 
     Or data of your own: a path that `gossip train` takes, or an array of n images; their labels follow as the second
@@ -114,27 +116,29 @@ def experiment(source: Source, changes: Mapping[str, Any] | Images | None = None
     in gossip's cache, and the settings are chosen for it.
 
     changes: values that win over those, by key: {"train.samples": 100_000}. nodes: how many shards data of your own is
-    split into. Raises GossipError.
+    split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
+    "none"; unless given, photos of your own get one. Raises GossipError.
 
     >>> experiment({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}}, {"train.batch": 64}).train.batch
     64
     """
     if isinstance(source, Experiment):
-        if changes:
+        if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
         return source
     if hasattr(source, "iloc") and (changes is None or isinstance(changes, Mapping)):  # a DataFrame with its labels
-        return experiment_for(source, None, nodes, changes)
+        return experiment_for(source, None, nodes, changes, backbone)
     if not isinstance(source, str | Path | Mapping):
         if changes is not None and not isinstance(changes, Mapping):
-            return experiment_for(source, changes, nodes)
+            return experiment_for(source, changes, nodes, None, backbone)
         if not isinstance(source, Sequence) or len(source) != 2:
             raise SpecError("images without labels; expected both, such as gossip.train(images, labels)")
-        return experiment_for(source[0], source[1], nodes, changes)
+        return experiment_for(source[0], source[1], nodes, changes, backbone)
     if changes is not None and not isinstance(changes, Mapping):
         raise SpecError('changes: expected values by key, such as {"train.samples": 100_000}')
     if not isinstance(source, Mapping) and not is_known(source) and is_own_data(Path(source)):
-        return experiment_for(Path(source), None, nodes, changes)
+        return experiment_for(Path(source), None, nodes, changes, backbone)
+    changes = {**(changes or {}), "model.backbone": backbone} if backbone else changes
     return from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
 
 
@@ -143,6 +147,7 @@ def train(
     changes: Mapping[str, Any] | Images | None = None,
     *,
     nodes: int = 4,
+    backbone: str = "",
     folder: str | Path | None = None,
     data_dir: str = "",
     alone_steps: int = 0,
@@ -150,11 +155,12 @@ def train(
 ) -> Run:
     """Train on this machine, a process for each node. source, changes: as for `experiment`, or images and labels.
 
-    folder: where to keep the run, runs/NAME unless given. data_dir: a folder that holds the data files. alone_steps:
-    train each shard by itself too, for so many steps at most, to see what the swarm is worth. on_progress: called about
-    once a second, and at the end. Raises GossipError: nodes could not start, or none finished.
+    backbone: as for `experiment`. folder: where to keep the run, runs/NAME unless given. data_dir: a folder that holds
+    the data files. alone_steps: train each shard by itself too, for so many steps at most, to see what the swarm is
+    worth. on_progress: called about once a second, and at the end. Raises GossipError: nodes could not start, or none
+    finished.
     """
-    wanted = experiment(source, changes, nodes=_count(nodes)).on_this_machine(data_dir=data_dir)
+    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
     run_dir = Path(folder) if folder is not None else None
     listener = Listener(wanted.name, on_progress)
     launcher = Launcher(wanted, nodes=_count(nodes), run_dir=run_dir, console=listener)
@@ -170,6 +176,7 @@ def begin(
     on_ticket: Callable[[str], object],
     classes: Sequence[str] = (),
     time: str = "",
+    backbone: str = "",
     share: str = "",
     listen: str = "",
     folder: str | Path | None = None,
@@ -180,11 +187,11 @@ def begin(
     data, labels: images or rows, and what they are; or the path of a folder or table. They stay on this machine.
     on_ticket: called with the ticket that others `join` with. classes: that they may bring, beside those in the data.
     time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
-    share: the part of the data that goes to all members, such as "1%".
+    backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%".
     listen: the address to accept members at, "tcp://0.0.0.0:7700" unless given. folder: where to keep the run. Ctrl-C
     leaves the swarm, and returns too. Raises GossipError.
     """
-    wanted = begin_with(_own(data, labels), classes, time)
+    wanted = begin_with(replace(_own(data, labels), backbone=backbone), classes, time)
     own = Own(data=Path(wanted.node.data_dir))
     return _take_part(wanted, own, "", share, listen, folder, on_progress, on_ticket)
 
@@ -195,6 +202,7 @@ def join(
     labels: Images | None = None,
     *,
     same_as: Mapping[str, str] | None = None,
+    backbone: str = "",
     share: str = "",
     listen: str = "",
     folder: str | Path | None = None,
@@ -203,9 +211,10 @@ def join(
     """Join a swarm whose members train on data of their own, with yours, and take part until it is over.
 
     same_as: which of the swarm's classes one of yours is, {"kitten": "cat"}, where the names do not tell; "" for none.
-    listen: at any free port unless given. Everything else: as for `begin`.
+    backbone: a folder with the weights of the swarm's. listen: at any free port unless given. Everything else: as for
+    `begin`.
     """
-    own = replace(_own(data, labels), answers=same_as or {})
+    own = replace(_own(data, labels), answers=same_as or {}, backbone=backbone)
     return _take_part(None, own, ticket, share, listen, folder, on_progress)
 
 
@@ -214,6 +223,7 @@ def simulate(
     changes: Mapping[str, Any] | Images | None = None,
     *,
     nodes: int = 10,
+    backbone: str = "",
     preset: str | Conditions = "lan",
     seed: int = 1,
     step_s: float | None = None,
@@ -235,7 +245,7 @@ def simulate(
     (docs/simulate.md), whose accuracies count. Everything else: as for `train`. The same seed, the same run.
     """
     conditions = _conditions(preset, figures)
-    wanted = experiment(source, changes, nodes=_count(nodes)).on_this_machine(data_dir=data_dir)
+    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
     plan = Plan(
         nodes=_count(nodes),
         seed=seed,

@@ -155,6 +155,7 @@ def node(
     same_as: tuple[str, ...],
     share: str,
     label: str,
+    backbone: str,
     name: str | None,
     fresh: bool,
     data_dir: str,
@@ -202,7 +203,9 @@ def node(
         raise click.UsageError("--label and --share go with DATA")
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
-    experiment = load(spec) if spec and not brought else None
+    if backbone and not spec:
+        raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
+    experiment = load(spec, {"model.backbone": backbone} if backbone else {}) if spec and not brought else None
     if detach:
         context = click.get_current_context()
         background.start(background.words_of(context), ticket, as_json)
@@ -216,9 +219,9 @@ def node(
     goes_on = run_dir is not None and (run_dir / "run.json").is_file()
     bring = None
     if brought and (ticket or goes_on):
-        bring = own.bring(brought, same_as, label, may_ask=not follow and detached is None)
+        bring = own.bring(brought, same_as, label, backbone, may_ask=not follow and detached is None)
     elif brought:
-        experiment = own.begin(brought, classes, time, label)
+        experiment = own.begin(brought, classes, time, label, backbone)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
     options = NodeOptions(
@@ -270,6 +273,7 @@ def node(
     ),
 )
 @data.label
+@data.backbone
 @click.option("--init", default="", metavar="RUN|MODEL", help="With DATA: start from this trained model.")
 @sample
 @data_dir
@@ -279,6 +283,7 @@ def node(
 def train(
     spec: Path,
     label: str,
+    backbone: str,
     init: str,
     nodes: int,
     host: str,
@@ -295,7 +300,7 @@ def train(
 
     SPEC is an experiment file, or the name of one that comes with gossip. DATA is your own data: a folder of pictures
     with a subfolder for each class, or anything else that `gossip data` reads. gossip writes an experiment file for it,
-    which you can keep and change.
+    which you can keep and change. For photos it starts from a pretrained network, which it downloads once.
 
     The run ends when the swarm has trained on train.samples samples. It ends earlier if it reaches
     train.target_accuracy, or after train.time. With train.plateau = 5, it also ends after five evaluations in a row
@@ -306,11 +311,11 @@ def train(
     from gossip.spec import is_known, load
 
     if not is_known(spec) and is_own_data(spec):
-        experiment = data.suggest_experiment(spec, nodes, label, init, changes)
+        experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone)
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
     else:
-        experiment = load(spec, changes)
+        experiment = load(spec, changes | ({"model.backbone": backbone} if backbone else {}))
     experiment = experiment.on_this_machine(data_dir=data_dir, upload=upload)
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
     result = launcher.run(alone_steps=alone_steps)

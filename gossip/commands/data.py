@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,11 +13,13 @@ import click
 
 if TYPE_CHECKING:
     from gossip.data.sources.preparing import ImageOptions, Report
+    from gossip.models.portable import PortableModel
     from gossip.spec import Experiment
     from gossip.spec.own_data import Prepared
 
 CLASSES_SHOWN = 40
 COLUMNS_SHOWN = 40
+SAY_EVERY_S = 5.0
 
 
 class _Path(click.Path):
@@ -26,6 +29,15 @@ class _Path(click.Path):
         return Path(str(super().convert(value, parameter, context))).expanduser()
 
 
+backbone = click.option(
+    "--backbone",
+    default="",
+    metavar="NAME|FOLDER",
+    help=(
+        "Frozen, pretrained network that the photos pass through: dinov2-small, mobilenetv3-large (faster), a folder "
+        'with the weights of one, or "none".  [default: for photos, the most accurate one that takes under 10 min]'
+    ),
+)
 label = click.option(
     "--label", default="", metavar="COLUMN", help="Column of the table that holds the classes.  [default: detected]"
 )
@@ -87,12 +99,14 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
     if manifest.columns:
         click.echo(f"{what}; {len(manifest.columns):,} number{'s' * (len(manifest.columns) > 1)} a row")
         _print_columns(found.label, manifest.columns)
+    elif recipe.backbone:
+        click.echo(f"{what}; {width:,} features of each photo, by {recipe.backbone}")
     else:
         click.echo(f"{what}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
     for line in found.odd:
         click.echo(f"  {line}")
     picture = ""
-    if not found.is_table:
+    if not (found.is_table or recipe.backbone):
         picture = str(sheet or Path(f"{name_of(source.resolve())}-classes.png"))
         chunks = (
             samples_in((found.folder / chunk_name(number)).read_bytes(), recipe.shape)
@@ -209,23 +223,31 @@ def verify(folder: Path, as_json: bool) -> None:
     click.echo("every chunk is as it was")
 
 
-def prepared(source: Path, label: str = "", wishes: ImageOptions | None = None, out: Path | None = None) -> Prepared:
-    """The prepared data set of a source, made where there is none yet, with progress on standard error."""
+def prepared(
+    source: Path, label: str = "", wishes: ImageOptions | None = None, out: Path | None = None, backbone: str = "none"
+) -> Prepared:
+    """The prepared data set of a source, made where there is none yet, with progress on standard error.
+
+    backbone: as the option has it.
+    """
     from gossip.data.sources.preparing import ImageOptions
     from gossip.spec.own_data import is_prepared, open_prepared, preparation_of
 
     if is_prepared(source):
         return open_prepared(source)
-    work = preparation_of(source, label, wishes or ImageOptions(), out)
+    work = preparation_of(source, label, wishes or ImageOptions(), out, backbone)
+    if work.choice.note:
+        click.echo(work.choice.note)
     if (found := work.finished()) is not None:
         return found
-    forecast = f"{work.planned.samples:,} samples found; writing {work.planned.bytes / 1e6:,.0f} MB to {work.folder}"
-    click.echo(f"{forecast}, in about {max(1, round(work.planned.seconds()))} s", err=True)
+    click.echo(work.forecast(), err=True)
     with preparing() as report:
         return work.run(report)
 
 
-def suggest_experiment(source: Path, nodes: int, label: str, init: str, changes: Mapping[str, Any]) -> Experiment:
+def suggest_experiment(
+    source: Path, nodes: int, label: str, init: str, changes: Mapping[str, Any], backbone: str = ""
+) -> Experiment:
     """An experiment for a source, printed, and written into the working folder as a file to keep and change.
 
     changes: for this run alone, as for `load`.
@@ -235,10 +257,16 @@ def suggest_experiment(source: Path, nodes: int, label: str, init: str, changes:
     from gossip.runs.trained_model import model_file
     from gossip.spec import from_table
     from gossip.spec.experiment import name_of
-    from gossip.spec.own_data import as_file, like, suggested
+    from gossip.spec.own_data import as_file, is_prepared, like, suggested
 
     model = model_file(init) if init else None
-    found = prepared(source, label, like(read(model)) if model else ImageOptions())
+    options = ImageOptions()
+    if model:
+        trained = read(model)
+        options, backbone = like(trained), _backbone_of(trained, backbone, init)
+    if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
+        changes = {**changes, "model.backbone": backbone}
+    found = prepared(source, label, options, backbone=backbone)
     for line in found.odd:
         click.echo(line)
     name = name_of(source.expanduser().resolve())
@@ -252,6 +280,17 @@ def suggest_experiment(source: Path, nodes: int, label: str, init: str, changes:
     elif path.read_text(encoding="utf-8", errors="replace") != text:
         click.echo(f"{path} exists with other settings and is not used here; to train with those: gossip train {path}")
     return from_table(table, changes, str(path))
+
+
+def _backbone_of(trained: PortableModel, wish: str, name: str) -> str:
+    """The backbone of a model to begin with, or "none". Raises SpecError where the user asks for another."""
+    from gossip.errors import SpecError
+    from gossip.spec.photos import wished_backbone
+
+    its = trained.backbone or "none"
+    if wish and (mine.name if (mine := wished_backbone(wish)) else "none") != its:
+        raise SpecError(f"--backbone {wish}: the backbone of {name} is {its}; leave out --backbone or --init")
+    return its
 
 
 def _print_columns(label: str, columns: Sequence[tuple[str, float, float]]) -> None:
@@ -291,12 +330,35 @@ def _print_classes(counts: dict[str, int], held_out: dict[str, int]) -> None:
 
 @contextlib.contextmanager
 def preparing() -> Iterator[Report]:
-    """Progress on standard error, gone when the work is done."""
+    """Progress on standard error: a bar that appears with the first report and is gone at the end, or lines."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     columns = (TextColumn("preparing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     console = Console(stderr=True)
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task("", total=None)
-        yield lambda done, total: bar.update(task, completed=done, total=total)
+    if not console.is_terminal:
+        yield ProgressLines(err=True)
+        return
+    bar = Progress(*columns, console=console, transient=True)
+    task = bar.add_task("", total=None)
+
+    def report(done: int, total: int) -> None:
+        bar.update(task, completed=done, total=total)
+        bar.start()  # not earlier: a download may come first, with a bar of its own
+
+    try:
+        yield report
+    finally:
+        bar.stop()
+
+
+class ProgressLines:
+    """Progress of the preparation in lines, for a log or a console that is open already. err: on standard error."""
+
+    def __init__(self, *, err: bool = False) -> None:
+        self._err, self._next_at = err, time.monotonic() + SAY_EVERY_S
+
+    def __call__(self, done: int, total: int) -> None:
+        if time.monotonic() >= self._next_at:
+            self._next_at = time.monotonic() + SAY_EVERY_S
+            click.echo(f"preparing your data: {done:,} of {total:,}", err=self._err)

@@ -7,18 +7,15 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from time import monotonic as time_now
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands.data import label, preparing
+from gossip.commands.data import ProgressLines, backbone, label, preparing
 
 if TYPE_CHECKING:
     from gossip.spec import Experiment
     from gossip.spec.members_data import Own
-
-SAY_EVERY_S = 5.0
 
 
 def _names(context: click.Context, option: click.Parameter, text: str) -> str:
@@ -84,6 +81,7 @@ OPTIONS = (
         help='With DATA: part of your samples that goes to all members, such as "1%".  [default: none]',
     ),
     label,
+    backbone,
 )
 
 
@@ -94,34 +92,22 @@ def options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def begin(data: Path, classes: str, time: str, column: str) -> Experiment:
-    """The experiment of a swarm that begins with these data. Raises GossipError."""
+def begin(data: Path, classes: str, time: str, column: str, wish: str = "") -> Experiment:
+    """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
     from gossip.spec.members_data import Own, begin_with
 
     with preparing() as report:
-        own = Own(data=data, label=column, report=report)
+        own = Own(data=data, label=column, report=report, backbone=wish, say=click.echo)
         return begin_with(own, [name.strip() for name in classes.split(",") if name.strip()], time)
 
 
-def bring(data: Path, same_as: Sequence[str], column: str, *, may_ask: bool) -> Own:
+def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, may_ask: bool) -> Own:
     """Data for a swarm that one joins. may_ask: where a class is not certain, if somebody sits at the terminal."""
     from gossip.spec.members_data import Own
 
     answers = dict(map(_sides, same_as))
     ask = _ask if may_ask and sys.stdin.isatty() else None
-    return Own(data=data, label=column, answers=answers, ask=ask, report=_Lines())
-
-
-class _Lines:
-    """Progress of the preparation in lines, for a node whose console is open already."""
-
-    def __init__(self) -> None:
-        self._next_at = time_now() + SAY_EVERY_S
-
-    def __call__(self, done: int, total: int) -> None:
-        if time_now() >= self._next_at:
-            self._next_at = time_now() + SAY_EVERY_S
-            click.echo(f"preparing your data: {done:,} of {total:,}")
+    return Own(data=data, label=column, answers=answers, ask=ask, report=ProgressLines(), backbone=wish, say=click.echo)
 
 
 def earlier(data: Path) -> Path | None:

@@ -123,7 +123,7 @@ def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
             + (f"{data_dir} holds none that are prepared for it" if data_dir else "none are on this machine")
         )
     local = read_recipe(folder / RECIPE)
-    if (local.shape, local.classes, local.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
+    if any(getattr(local, key) != getattr(recipe, key) for key in ("shape", "classes", "dtype", "backbone_sha256")):
         raise DataError(f"{folder}: its images are not those of the recipe {recipe.name}")
     return replace(_load_chunks(local, str(folder), None, parts, only_here=True), is_own=True)
 

@@ -305,7 +305,7 @@ def from_table(
     """
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
-    for key, value in _by_dotted_key(changes or {}):
+    for key, value in by_dotted_key(changes or {}):
         section, _, name = key.rpartition(".")
         values = table.setdefault(section, {}) if section else table
         if isinstance(values, dict):  # `_experiment` refuses anything else
@@ -314,11 +314,11 @@ def from_table(
     return _experiment(table, source, beside=beside)
 
 
-def _by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Changes may be nested too: {"train": {"batch": 64}} is {"train.batch": 64}. Numbers of numpy become Python's."""
     for key, value in changes.items():
         if isinstance(value, Mapping):
-            yield from ((f"{key}.{name}", inner) for name, inner in _by_dotted_key(value))
+            yield from ((f"{key}.{name}", inner) for name, inner in by_dotted_key(value))
         else:
             yield key, value.item() if hasattr(value, "item") else value
 

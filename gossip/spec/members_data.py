@@ -19,6 +19,7 @@ import numpy as np
 from msgspec import UNSET
 from numpy.typing import NDArray
 
+from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.chunks import LABEL_BYTES, MANIFEST, parse_manifest
 from gossip.data.class_names import further_classes, meant
 from gossip.data.images import Fit, Shape
@@ -33,7 +34,8 @@ from gossip.errors import DataError, SpecError, cause
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.members_tables import rows_in_form, without_rare_words
-from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, suggested
+from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
+from gossip.spec.photos import wished_backbone, with_backbone
 from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
@@ -50,6 +52,10 @@ def _quiet(done: int, total: int) -> None:
     """A progress callback that does nothing."""
 
 
+def _unsaid(line: str) -> None:
+    """A callback for notes that does nothing."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Own:
     """A member's data, and what is known about them. data: a path, or images (or rows) and labels as arrays."""
@@ -59,6 +65,8 @@ class Own:
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
     ask: Ask | None = None  # None where nobody is there to answer
     report: Report = _quiet
+    backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
+    say: Callable[[str], object] = _unsaid  # which backbone was chosen, and how long its features will take
 
     @property
     def name(self) -> str:
@@ -93,7 +101,11 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
             f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
         )
     name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
-    prepared = _prepared(own, Preparation(source, name, mark + msgspec.json.encode(every), DEFAULTS, classes=every))
+    backbone, changes = backbone_among(changes, own.backbone)
+    work = Preparation(source, name, mark + msgspec.json.encode(every), DEFAULTS, classes=every, backbone=backbone)
+    if work.choice.note:
+        own.say(work.choice.note)
+    prepared = _prepared(own, work)
     recipe, columns = prepared.recipe, _columns_of(prepared)
     form = Recipe(
         name=recipe.name,
@@ -106,6 +118,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         test_samples=1,
         columns=columns or UNSET,
         label=prepared.label or UNSET,
+        backbone=recipe.backbone,
+        backbone_sha256=recipe.backbone_sha256,
     )
     try:
         write_atomically(prepared.folder / FORM, recipe_to_toml(form).encode(), durable=False)
@@ -124,11 +138,12 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
 
     recipe: of the format "own". A folder that is prepared already is used as it is.
     """
+    _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data):
         prepared = open_prepared(own.data)
         found, columns = prepared.recipe, _columns_of(prepared)
-        wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or ()
-        if (found.shape, found.dtype, found.classes, columns) != wanted:
+        wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
+        if (found.shape, found.dtype, found.classes, columns, found.backbone_sha256) != wanted:
             raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
         return prepared
     source, mark = own.open(recipe.label or "", recipe.classes)
@@ -152,8 +167,23 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
     brought = Source(items, reader, source.odd, recipe.columns or (), source.label, dtype=recipe.dtype)
+    if recipe.backbone:
+        brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
     name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
     return _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
+
+
+def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
+    """Features of different backbones have nothing in common. Raises SpecError."""
+    if not own.backbone:
+        return
+    wished = wished_backbone(own.backbone)
+    mine, theirs = wished.name if wished else NONE, recipe.backbone or NONE
+    if mine != theirs:
+        raise SpecError(
+            f"--backbone {own.backbone}: this swarm's backbone is {theirs}, not {mine}, and all members must have the "
+            "same; leave the option out"
+        )
 
 
 def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
@@ -208,7 +238,11 @@ def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
 
 
 def _prepared(own: Own, work: Preparation) -> Prepared:
-    return work.finished() or work.run(own.report)
+    if (found := work.finished()) is not None:
+        return found
+    if work.planned.source.photos:
+        own.say(work.forecast())
+    return work.run(own.report)
 
 
 def _columns_of(prepared: Prepared) -> tuple[tuple[str, float, float], ...]:
@@ -223,6 +257,9 @@ class _Some:
 
     def shape(self, number: int) -> Shape:
         return self._reader.shape(self._numbers[number])
+
+    def content(self, number: int) -> bytes:
+        return self._reader.content(self._numbers[number])
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
         return self._reader.pixels(self._numbers[number], shape, fit)

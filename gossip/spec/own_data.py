@@ -7,14 +7,16 @@ one can keep and change.
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 
+from gossip.backbones.catalog import NONE
 from gossip.data.chunks import MANIFEST, RECIPE, Manifest, parse_manifest
 from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.arrays import from_arrays
@@ -23,10 +25,12 @@ from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
 from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
-from gossip.errors import DataError, cause
+from gossip.errors import DataError, DataWarning, cause
 from gossip.models.portable import PortableModel, read
 from gossip.protocol.interface.class_balance import WEIGHTED_FROM, needs_weights
-from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml, toml_value
+from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml, toml_value
+from gossip.spec.head import NORMALISATION, suggested_head
+from gossip.spec.photos import choose, with_backbone
 from gossip.util.atomic_files import write_atomically
 
 ODD = "odd.txt"
@@ -98,8 +102,15 @@ class Preparation:
         options: ImageOptions = DEFAULTS,
         folder: Path | None = None,
         classes: Sequence[str] = (),
+        backbone: str = NONE,
     ) -> None:
-        """mark: differs where the data do. classes: as for `plan`."""
+        """mark: differs where the data do. classes: as for `plan`. backbone: the wish for `choose`."""
+        self.choice = choose(source, backbone)
+        if self.choice.backbone is not None:
+            source = with_backbone(source, self.choice.backbone)
+        if source.photos:
+            mark += source.photos.backbone_sha256.encode()
+            options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
         self.planned: Plan = plan(source, options, classes)
         told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
         told += b"float32" * (self.planned.dtype == "float32")  # earlier versions prepared the same table as pixels
@@ -110,6 +121,15 @@ class Preparation:
     def finished(self) -> Prepared | None:
         """What an earlier run has left in the cache."""
         return open_prepared(self.folder) if self._is_cached and is_prepared(self.folder) else None
+
+    def forecast(self) -> str:
+        """What `run` will do and how long that will take, for a person. Raises GossipError."""
+        planned, seconds = self.planned, max(1, round(self.planned.seconds()))
+        if photos := planned.source.photos:
+            time = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
+            return f"{planned.samples:,} photos; computing their features with {photos.backbone}, once, in about {time}"
+        written = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
+        return f"{planned.samples:,} samples found; {written}, in about {seconds} s"
 
     def run(self, report: Report = lambda done, total: None) -> Prepared:
         """Write the data set. Raises DataError."""
@@ -127,9 +147,9 @@ class Preparation:
 
 
 def preparation_of(
-    path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None
+    path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None, backbone: str = NONE
 ) -> Preparation:
-    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises DataError.
+    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError.
 
     A table that goes to a folder becomes pixels: experiments pin that folder's checksum, and machines of any version
     must get the same one.
@@ -137,34 +157,54 @@ def preparation_of(
     path = path.expanduser()
     source = open_source(path, label)
     source = source if folder is None else source.as_pixels()
-    return Preparation(source, name_of(path.resolve()), stamp(path) + label.encode(), options, folder)
+    return Preparation(source, name_of(path.resolve()), stamp(path) + label.encode(), options, folder, (), backbone)
 
 
 def experiment_for(
-    source: Path | Any, labels: Any = None, nodes: int = 4, changes: Mapping[str, Any] | None = None
+    source: Path | Any, labels: Any = None, nodes: int = 4, changes: Mapping[str, Any] | None = None, backbone: str = ""
 ) -> Experiment:
-    """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError."""
+    """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError.
+
+    backbone: the wish for `choose`, unless the changes have one. Warns where photos must do without.
+    """
+    backbone, changes = backbone_among(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
         data = open_prepared(source) if is_prepared(source) else None
-        work = None if data else preparation_of(source)
+        work = None if data else preparation_of(source, backbone=backbone)
     elif is_frame(source) and (labels is None or np.asarray(source).dtype == object):  # others are like arrays
         name, data = "table", None
         rows, mark = from_frame(source, labels)
-        work = Preparation(rows, name, mark)
+        work = Preparation(rows, name, mark, backbone=backbone)
     else:
         name, data = "images", None
         arrays = from_arrays([(source, labels, None)], "images")
         mark = hashlib.sha256(np.ascontiguousarray(source).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
-        work = Preparation(arrays, name, mark)
+        work = Preparation(arrays, name, mark, backbone=backbone)
     if work is not None:
+        if work.choice.note and work.choice.backbone is None:
+            warnings.warn(work.choice.note, DataWarning, stacklevel=2)
         data = work.finished() or work.run()
+    elif backbone:  # prepared already: the experiment's backbone is checked against it, or applied to it
+        changes["model.backbone"] = backbone
     assert data is not None
     return from_table(suggested(data, name, nodes), changes, name)
 
 
+def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
+    """(the wish for `choose`, the changes without model.backbone).
+
+    Whoever chooses layers, a model to begin with or augmentations, and no backbone, has pixels in mind.
+    """
+    flat = dict(by_dotted_key(changes or {}))
+    if "model.backbone" in flat:
+        wish = str(flat.pop("model.backbone")) or NONE
+    is_for_pixels = any(key.startswith("model.") or key == "train.augment" for key in flat)
+    return wish or (NONE if is_for_pixels else ""), flat
+
+
 def like(model: PortableModel) -> ImageOptions:
-    """Images as a trained model wants them."""
+    """Images as a trained model wants them; for one with a backbone, only the normalisation counts."""
     return ImageOptions(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
 
 
@@ -190,13 +230,15 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
     }
     if data.is_table or is_few:
         table["train"]["weight_decay"] = WEIGHT_DECAY
+    if recipe.backbone:
+        table |= suggested_head(recipe, nodes)
     table["train"] |= _against_skew(data)
     if recipe.shape[2] == 3 and not data.is_table:
         crop = min(recipe.shape[:2]) // 8
         table["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
     if init is not None:
         layers = [layer.text for layer in read(init).layers]
-        table["model"] = {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
+        table["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
         table["train"]["learning_rate"] = 0.005
     if not data.is_cached:
         table["node"] = {"data_dir": str(data.folder)}

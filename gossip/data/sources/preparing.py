@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +36,11 @@ from gossip.data.chunks import (
     samples_in,
 )
 from gossip.data.images import Fit, Shape
+from gossip.data.previews import SHAPE as PREVIEW_SHAPE
+from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.equal_rows import held_out_by_content
-from gossip.data.sources.source import Source
+from gossip.data.sources.source import Reader, Source
 from gossip.errors import DataError, cause
 from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_cores
@@ -97,9 +100,11 @@ class Plan:
 
     def seconds(self) -> float:
         """How long it will take, about, from a few items decoded now."""
+        if self.source.photos:
+            self.source.photos.load()
         began, numbers = time.monotonic(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
         for number in numbers:
-            with contextlib.suppress(DataError):
+            with contextlib.suppress(DataError, OSError):  # `prepare` reports both
                 self.source.reader.pixels(number, self.shape, self.options.fit)
         return (time.monotonic() - began) / len(numbers) * self.samples / available_cores()
 
@@ -132,7 +137,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
     """
     odd, found = planned.source.odd, _Statistics(planned)
     chunks: list[Chunk] = []
-    held_out: list[str] = []
+    held_out: list[int] = []
     with _clear_errors(folder):
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
@@ -148,10 +153,11 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
                         chunks.append(found.add(part, content, journal.sha256(number)))
                     odd.add("pictures that cannot be read, left out", *unreadable.values())
                     if part == "test":
-                        items = planned.source.items
-                        held_out += [items[item].name for at, item in enumerate(picked) if at not in unreadable]
+                        held_out += [item for at, item in enumerate(picked) if at not in unreadable]
                     done += len(picked)
                     report(done, planned.samples)
+                if photos := planned.source.photos:
+                    write_previews(folder, pool.map(partial(_preview, photos.reader), held_out))
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
@@ -159,12 +165,16 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         if not manifest.columns:  # rows of a table are often equal by chance
             odd.add("images that are both trained on and held out", *found.in_both())
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        write_atomically(folder / NAMES, encoded_names(held_out, content), durable=False)
+        names = [planned.source.items[number].name for number in held_out]
+        write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         journal.remove()
         for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
             half_written.unlink()
-    return recipe_of(manifest, content, name, planned.options)
+    recipe = recipe_of(manifest, content, name, planned.options)
+    if photos := planned.source.photos:
+        return msgspec.structs.replace(recipe, backbone=photos.backbone, backbone_sha256=photos.backbone_sha256)
+    return recipe
 
 
 def recipe_of(manifest: Manifest, content: bytes, name: str, options: ImageOptions) -> Recipe:
@@ -249,14 +259,16 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     """The same for a member who adds to its data while it trains: what was trained on is never held out later.
 
     So chance decides for each item by its name, and a class may have somewhat more or less than HELD_OUT. For float32
-    features the content decides where it can. Swarms of earlier versions have none, so their members keep their split.
+    features the content decides where it can, so copies are on one side, at other members too. Swarms of earlier
+    versions have no such features, so their members keep their split.
     """
     said = {number for number, item in enumerate(source.items) if item.is_held_out}
     if said and len(said) < len(source.items):
         return said
-    if dtype == "float32" and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
+    is_table = dtype == "float32" and not source.photos
+    if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
         return by_content
-    draws = [int.from_bytes(hashlib.sha256(item.name.encode(errors="replace")).digest()[:4]) for item in source.items]
+    draws = [_draw(source, number) for number in range(len(source.items))]
     held_out = {number for number, draw in enumerate(draws) if draw < HELD_OUT * 2**32}
     by_class: dict[str, list[int]] = {}
     for number in sorted(range(len(draws)), key=draws.__getitem__):
@@ -265,6 +277,15 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     if len(draws) > 1 and not held_out:
         return {draws.index(min(draws))}
     return held_out - {draws.index(max(draws))} if len(held_out) == len(draws) else held_out
+
+
+def _draw(source: Source, number: int) -> int:
+    """A number below 2**32 that depends only on an item: on a photo's content, else on its name."""
+    told = source.items[number].name.encode(errors="replace")
+    if source.photos:
+        with contextlib.suppress(DataError):
+            told = source.reader.content(number)
+    return int.from_bytes(hashlib.sha256(told).digest()[:4])
 
 
 def _refuse_full_disk(planned: Plan, folder: Path) -> None:
@@ -306,6 +327,13 @@ def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) ->
 
     coming = pool.map(pixels, picked)  # Pillow decodes without holding the interpreter
     return lambda: _joined(planned, picked, list(coming))
+
+
+def _preview(photos: Reader, number: int) -> bytes:
+    try:
+        return as_preview(photos.pixels(number, PREVIEW_SHAPE, "photo"))
+    except DataError:  # it has gone since its features were computed
+        return b""
 
 
 def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str]) -> Lot:

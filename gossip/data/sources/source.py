@@ -72,8 +72,20 @@ class Reader(Protocol):
     def shape(self, number: int) -> Shape:
         """The item's own size, without decoding more than its header. Raises DataError."""
 
+    def content(self, number: int) -> bytes:
+        """What the item is stored as: equal for copies of it, whatever their names. Raises DataError."""
+
     def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
         """uint8[shape], or its float32 features of this shape. fit: as for `read_image`. Raises DataError."""
+
+
+class Photos(NamedTuple):
+    """Where a source's features come from. load: gets the backbone ready, which may take a download."""
+
+    reader: Reader
+    backbone: str
+    backbone_sha256: str
+    load: Callable[[], None]
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,6 +94,7 @@ class Source:
 
     columns: (name, low, high) of each number of a table; () for pictures. label: the table's column with the classes.
     cells: gives the items' cells by title, without the label; None for pictures. dtype: of the reader's samples.
+    photos: where the samples are features that a backbone computes.
     """
 
     items: Sequence[Item]
@@ -91,6 +104,7 @@ class Source:
     label: str = ""
     cells: Callable[[], Mapping[str, Sequence[str]]] | None = None
     dtype: Dtype = "uint8"
+    photos: Photos | None = None
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -117,6 +131,9 @@ class Pictures:
     def shape(self, number: int) -> Shape:
         return picture_shape(self._content(number), self._names[number])
 
+    def content(self, number: int) -> bytes:
+        return self._content(number)
+
     def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
         return read_image(self._content(number), shape, name=self._names[number], fit=fit)
 
@@ -134,6 +151,9 @@ class Pixels:
     def shape(self, number: int) -> Shape:
         height, width, channels = self._images.shape[1:]
         return height, width, channels
+
+    def content(self, number: int) -> bytes:
+        return repr(self.shape(number)).encode() + self._images[number].tobytes()
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
         image: Inputs = self._images[number]

@@ -1,0 +1,50 @@
+"""Keeps each photo's features on the disk, so that they are computed once, whatever the photo is called or where it lies.
+
+A photo has a file of its own, named by the hash of its content. So several processes need no lock, on a network file
+system either, and an interrupted one loses only the photos that it was working on.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones.catalog import Backbone
+from gossip.data.store import cache_folder
+from gossip.util.atomic_files import write_atomically
+
+READING = 1  # raise it when a photo's pixels or features are computed differently
+LENGTH_TOLERANCE = 1e-3
+
+
+class FeatureCache:
+    """The features that one backbone has computed on this machine."""
+
+    def __init__(self, backbone: Backbone) -> None:
+        self._folder = cache_folder() / "features" / f"{backbone.name}-{backbone.sha256[:8]}-{READING}"
+        self._bytes = 4 * backbone.features
+
+    def get(self, content: bytes) -> NDArray[np.float32] | None:
+        """float32[1, features, 1] of the photo with this content; None where they are missing or damaged."""
+        try:
+            stored = self._path(content).read_bytes()
+        except OSError:
+            return None
+        if len(stored) != self._bytes:
+            return None
+        features = np.frombuffer(stored, "<f4").reshape(1, -1, 1)
+        with np.errstate(all="ignore"):
+            return features if abs(np.square(features).sum() - 1) < LENGTH_TOLERANCE else None
+
+    def put(self, content: bytes, features: NDArray[np.float32]) -> None:
+        """features: of length 1. Raises OSError."""
+        path = self._path(content)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, features.astype("<f4").tobytes(), durable=False)
+
+    def _path(self, content: bytes) -> Path:
+        name = hashlib.sha256(content).hexdigest()
+        return self._folder / name[:2] / name[2:32]

@@ -1,0 +1,51 @@
+"""Small copies of the held-out photos, beside a prepared set that holds only their features. Nobody is sent them."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image
+
+from gossip.data.zips import DAMAGE
+from gossip.util.atomic_files import write_atomically
+
+PREVIEWS = "previews.zip"  # an entry NUMBER.jpg for each held-out photo, numbered in their order
+SHAPE = (96, 96, 3)
+
+
+def as_preview(pixels: NDArray[np.uint8]) -> bytes:
+    """uint8[SHAPE] as a JPEG."""
+    content = io.BytesIO()
+    Image.fromarray(pixels).save(content, "JPEG", quality=85)
+    return content.getvalue()
+
+
+def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
+    """previews: JPEGs, b"" for a photo that has none. Raises OSError."""
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        for number, preview in enumerate(previews):
+            if preview:
+                archive.writestr(zipfile.ZipInfo(f"{number}.jpg"), preview)
+    write_atomically(folder / PREVIEWS, content.getvalue(), durable=False)
+
+
+def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
+    """A function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
+    try:
+        archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
+    except (OSError, *DAMAGE):
+        return lambda number: None
+
+    def preview(number: int) -> bytes | None:
+        try:
+            return archive.read(f"{number}.jpg")
+        except (KeyError, *DAMAGE):
+            return None
+
+    return preview

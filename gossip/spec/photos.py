@@ -1,0 +1,150 @@
+"""Chooses a backbone for somebody's photos, and turns a source of photos into one of their features."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import time
+from dataclasses import dataclass, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones import weights
+from gossip.backbones.cache import FeatureCache
+from gossip.backbones.catalog import BACKBONES, NONE, Backbone
+from gossip.backbones.extractor import Extractor
+from gossip.data.images import Fit, Shape
+from gossip.data.sources.source import Photos, Reader, Source
+from gossip.errors import DataError, GossipError, SpecError
+from gossip.util.limits import available_cores
+
+SIDE_LEAST = 64  # pixels, of the shorter side of most photos: smaller images are trained on as they are
+PATIENCE_S = 600.0  # a backbone that would take longer for the photos is suggested only if there is no faster one
+SAMPLED = 50  # photos from which the size of all is judged, and how many have their features already
+TIMED_SIDE, TIMINGS = 384, 5  # of the matrix product that measures this machine
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """backbone: None to train on pixels or a table. note: a sentence for the user; "" where there is nothing to say."""
+
+    backbone: Backbone | None = None
+    note: str = ""
+
+
+def choose(source: Source, wish: str = "") -> Choice:
+    """The backbone for these data, with its weights on this machine. Raises GossipError.
+
+    wish: a backbone's name, a folder with its weights, "none", or "" for the most accurate one that is fast enough.
+    """
+    if wish:
+        backbone = wished_backbone(wish)
+        if backbone is None:
+            return Choice()
+        if source.dtype != "uint8" or source.columns:
+            raise SpecError(f"--backbone {wish}: a backbone reads photos, but these data are a table; leave it out")
+        weights.fetch(backbone)
+        return Choice(backbone, _starts_from(backbone))
+    if not are_photos(source):
+        return Choice()
+    best, *_ = known = [*BACKBONES.values()]
+    seconds = {each: expected_seconds(source, each) for each in known}
+    backbone = next((each for each in known if seconds[each] <= PATIENCE_S), min(known, key=seconds.__getitem__))
+    why = f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" * (backbone != best)
+    try:
+        weights.fetch(backbone)
+    except weights.WeightsError as error:
+        if not error.is_offline:
+            raise
+        missing = f"{backbone.name} cannot be downloaded ({error.reason})"
+        if not (here := [each for each in known if weights.is_here(each)]):
+            return Choice(note=f"training from nothing, which is far less accurate on photos, because {missing}")
+        backbone, why = here[0], f"; {missing}"
+        weights.fetch(backbone)
+    return Choice(backbone, f"{_starts_from(backbone)}{why}; --backbone {NONE} trains from nothing")
+
+
+def wished_backbone(wish: str) -> Backbone | None:
+    """The backbone that the option --backbone names; None for "none". Raises GossipError."""
+    try:
+        return weights.named(wish)
+    except SpecError as error:
+        raise SpecError(f"--backbone {wish}: {str(error).removeprefix(f'{wish}: ')}") from error
+
+
+def _starts_from(backbone: Backbone) -> str:
+    return f"starting from the pretrained network {backbone.name} ({backbone.repository}, {backbone.licence})"
+
+
+def are_photos(source: Source) -> bool:
+    """Whether it holds pictures that are large enough for a backbone to be the default."""
+    if source.columns or source.dtype != "uint8":
+        return False
+    sides = []
+    for number in _sampled(source):
+        with contextlib.suppress(DataError):  # named when they are prepared
+            sides.append(min(source.reader.shape(number)[:2]))
+    return bool(sides) and statistics.median(sides) >= SIDE_LEAST
+
+
+def expected_seconds(source: Source, backbone: Backbone) -> float:
+    """About how long all cores take for the features that are not cached yet. Needs no weights."""
+    cache, numbers, new = FeatureCache(backbone), _sampled(source), 0
+    for number in numbers:
+        with contextlib.suppress(DataError):
+            new += cache.get(source.reader.content(number)) is None
+    return new / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
+
+
+def gflops() -> float:
+    """What one core of this machine computes in a second. Measured in CPU time, so other programs do not change it."""
+    matrix, seconds = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32), []
+    for _ in range(TIMINGS):
+        began = time.process_time()
+        np.matmul(matrix, matrix.copy())
+        seconds.append(time.process_time() - began)
+    return 2 * TIMED_SIDE**3 / 1e9 / max(statistics.median(seconds), 1e-4)
+
+
+def _sampled(source: Source) -> range:
+    return range(0, len(source.items), max(1, len(source.items) // SAMPLED))
+
+
+def with_backbone(source: Source, backbone: Backbone) -> Source:
+    """The same items, read as the features that the backbone computes of them. These are cached."""
+    reader = _Features(source.reader, backbone)
+    photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load)
+    return replace(source, reader=reader, dtype="float32", photos=photos)
+
+
+class _Features:
+    """Reads the features of another reader's photos."""
+
+    def __init__(self, photos: Reader, backbone: Backbone) -> None:
+        self._photos, self._backbone = photos, backbone
+        self._extractor, self._cache = Extractor(backbone), FeatureCache(backbone)
+
+    def load(self) -> None:
+        """Get the backbone ready. Raises GossipError, but no DataError: that would be taken for a bad photo's."""
+        try:
+            self._extractor.load()
+        except DataError as error:
+            raise GossipError(str(error)) from error
+
+    def shape(self, number: int) -> Shape:
+        return 1, self._backbone.features, 1
+
+    def content(self, number: int) -> bytes:
+        return self._photos.content(number)
+
+    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.float32]:
+        """Raises OSError too, where the cache cannot be written."""
+        content = self.content(number)
+        features = self._cache.get(content)
+        if features is None:
+            pixels = self._photos.pixels(number, self._backbone.shape, "photo")
+            self.load()
+            features = self._extractor.features(pixels)
+            self._cache.put(content, features)
+        return features
