@@ -1,4 +1,4 @@
-"""Keeps each photo's features on the disk, so that they are computed once, whatever the photo is called or where it lies.
+"""Keeps each photo's features on the disk, so that they are computed once, whatever its name or folder.
 
 A photo has a file of its own, named by the hash of its content. So several processes need no lock, on a network file
 system either, and an interrupted one loses only the photos that it was working on.

@@ -1,0 +1,176 @@
+"""Photos become features: which backbone is chosen, what is computed once, and what members must agree on."""
+
+from __future__ import annotations
+
+import errno
+import io
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tiny_backbone
+from PIL import Image
+from tiny_backbone import TINY, Network, write_photos
+
+import gossip
+from gossip.backbones import cache, weights
+from gossip.backbones.catalog import BACKBONES
+from gossip.backbones.extractor import Extractor
+from gossip.data import images
+from gossip.data.previews import previews_beside
+from gossip.data.sources.opening import open_source
+from gossip.data.store import load_dataset
+from gossip.errors import DataError, DataWarning, GossipError, SpecError
+from gossip.spec import from_canonical, photos
+from gossip.spec.members_data import Own, begin_with, in_form, parcel
+from gossip.spec.own_data import preparation_of
+
+
+@pytest.fixture(autouse=True)
+def tiny(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    tiny_backbone.install(monkeypatch, tmp_path)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    return write_photos(tmp_path / "photos")
+
+
+def test_photos_get_a_backbone_whose_checksum_is_hashed(folder: Path) -> None:
+    experiment = gossip.experiment(folder)
+    assert (experiment.model.backbone, experiment.recipe.shape) == ("tiny", (1, TINY.features, 1))
+    assert from_canonical(experiment.canonical()).model.backbone_sha256 == TINY.sha256
+    assert gossip.experiment(folder, backbone="none").recipe.shape == (64, 64, 3)
+
+
+def test_layers_for_pixels_get_no_backbone(folder: Path) -> None:
+    layers = ["conv 4 3x3 same", "relu", "dense classes"]
+    assert not gossip.experiment(folder, {"model.layers": layers}).model.backbone
+
+
+def test_tiny_images_and_tables_get_none_unless_images_ask_for_one() -> None:
+    random, labels = np.random.RandomState(0), [0, 1] * 10
+    digits, rows = random.randint(0, 255, (20, 28, 28), np.uint8), random.standard_normal((20, 5))
+    assert not gossip.experiment(digits, labels).model.backbone and not gossip.experiment(rows, labels).model.backbone
+    assert gossip.experiment(digits, labels, backbone="tiny").model.backbone == "tiny"
+    with pytest.raises(SpecError, match="these data are a table"):
+        gossip.experiment(rows, labels, backbone="tiny")
+
+
+def test_a_slow_backbone_is_chosen_only_while_its_photos_take_minutes(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(BACKBONES, "tiny")
+    monkeypatch.setitem(BACKBONES, "large", replace(TINY, name="large", gflop=30.0))
+    monkeypatch.setitem(BACKBONES, "tiny", TINY)
+    monkeypatch.setattr(weights, "fetch", lambda backbone: None)
+    monkeypatch.setattr(photos, "available_cores", lambda: 1)
+    monkeypatch.setattr(photos, "gflops", lambda: 2.0)
+    assert photos.choose(open_source(folder)).backbone.name == "large"  # 30 photos of 15 s
+    monkeypatch.setattr(photos, "gflops", lambda: 1.0)
+    choice = photos.choose(open_source(folder))
+    assert choice.backbone == TINY and "large is more accurate, but would take 15 min" in choice.note
+
+
+def test_offline_photos_are_trained_on_as_pixels_unless_a_backbone_was_asked_for(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
+    with pytest.warns(DataWarning, match="training from nothing.*tiny cannot be downloaded.*HF_HUB_OFFLINE"):
+        assert gossip.experiment(folder).recipe.shape == (64, 64, 3)
+    with pytest.raises(weights.WeightsError):
+        gossip.experiment(folder, backbone="tiny")
+
+
+def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path: Path) -> None:
+    preparation_of(folder, backbone="tiny").run()
+    assert Network.calls == 30
+    moved = write_photos(folder.rename(tmp_path / "moved"), count=2, seed=1)
+    damaged = next(path for path in (tmp_path / "cache" / "features").rglob("*") if path.is_file())
+    damaged.write_bytes(bytes(damaged.stat().st_size))
+    assert preparation_of(moved, backbone="tiny").run().recipe.train_samples == 30
+    assert Network.calls == 30 + 6 + 1
+
+
+@pytest.mark.parametrize("blow", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
+def test_ctrl_c_and_a_full_disk_lose_no_finished_photo(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, blow: BaseException
+) -> None:
+    write, written = cache.write_atomically, []
+
+    def write_some(path: Path, content: bytes, durable: bool) -> None:
+        if len(written) >= 10:
+            raise blow
+        written.append(write(path, content, durable=durable))
+
+    with monkeypatch.context() as patch, pytest.raises(DataError if isinstance(blow, OSError) else KeyboardInterrupt):
+        patch.setattr(cache, "write_atomically", write_some)
+        preparation_of(folder, backbone="tiny").run()
+    Network.calls = 0
+    assert preparation_of(folder, backbone="tiny").run().odd == ()
+    assert Network.calls == 30 - len(written)
+
+
+def test_previews_show_the_held_out_photos_and_an_unreadable_one_is_named(folder: Path) -> None:
+    for number in range(6):
+        (folder / "red" / f"cut{number}.jpg").write_bytes((folder / "red" / f"0-{number}.jpg").read_bytes()[:700])
+    prepared = preparation_of(folder, backbone="tiny").run()
+    assert "cannot be read, left out: 6" in prepared.odd[0]
+    preview = previews_beside(prepared.folder)
+    for number, label in enumerate(load_dataset(prepared.recipe, str(prepared.folder)).test_labels):
+        colour = np.asarray(Image.open(io.BytesIO(preview(number)))).mean(axis=(0, 1))
+        assert ("red", "green", "blue")[colour.argmax()] == prepared.recipe.classes[label]
+    assert preview(prepared.recipe.test_samples) is None
+
+
+def test_a_turned_a_transparent_and_a_very_large_photo_give_the_same_features(monkeypatch: pytest.MonkeyPatch) -> None:
+    def features(picture: Image.Image, kind: str = "JPEG", **options: object) -> np.ndarray:
+        content = io.BytesIO()
+        picture.save(content, kind, **options)
+        return Extractor(TINY).features(content.getvalue()).ravel()
+
+    quarters = np.array([[(200, 0, 0), (0, 200, 0)], [(0, 0, 200), (255, 255, 255)]], np.uint8)
+    upright = Image.fromarray(quarters).resize((96, 72), Image.Resampling.NEAREST)
+    transparent = np.array(upright.convert("RGBA"))
+    transparent[36:, 48:] = 0
+    exif = Image.Exif()
+    exif[images.ORIENTATION] = 6
+    monkeypatch.setattr(images, "PIXELS_MAX", 100_000)  # the large one has more, until it is decoded at an eighth
+    turned = features(upright.transpose(Image.Transpose.ROTATE_90), exif=exif)
+    for same in turned, features(Image.fromarray(transparent), "PNG"), features(upright.resize((960, 720))):
+        assert same @ features(upright) > 0.99
+    assert features(upright.convert("L")) @ features(upright.convert("L").convert("RGB")) > 0.99
+    assert features(upright.transpose(Image.Transpose.ROTATE_90)) @ features(upright) < 0.9
+
+
+def test_a_joiner_takes_the_swarms_backbone_and_shares_only_features(tmp_path: Path) -> None:
+    form = begin_with(Own(data=write_photos(tmp_path / "first", ("red",))), ["green", "blue"]).recipe
+    said, theirs = [], write_photos(tmp_path / "second", ("green", "blue"))
+    prepared = in_form(Own(data=theirs, say=said.append), form)
+    assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", form.std) and "20 photos" in said[0]
+    content, count = parcel(load_dataset(form, str(prepared.folder)), 0.5)
+    assert len(content) == count * (4 * TINY.features + 2)
+    with pytest.raises(SpecError, match="this swarm's backbone is tiny, not none"):
+        in_form(Own(data=theirs, backbone="none"), form)
+
+
+def test_a_joiner_without_a_network_gets_one_error(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    form = begin_with(Own(data=folder)).recipe
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
+    with pytest.raises(GossipError, match="--backbone FOLDER"):
+        in_form(Own(data=folder), form)
+    assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), form).odd == ()
+
+
+def test_members_hold_out_the_same_copies_of_a_photo(folder: Path, tmp_path: Path) -> None:
+    first = begin_with(Own(data=folder))
+    copy = Path(shutil.copytree(folder, tmp_path / "copy"))
+    for path in [*copy.rglob("*.jpg")]:
+        path.rename(path.with_name(f"other-{path.name}"))
+    second = in_form(Own(data=copy), first.recipe)
+    mine, theirs = (load_dataset(first.recipe, str(each)) for each in (first.node.data_dir, second.folder))
+    assert {row.tobytes() for row in mine.test_images} == {row.tobytes() for row in theirs.test_images}
