@@ -161,7 +161,7 @@ def test_a_joiner_without_a_network_gets_one_error(
 ) -> None:
     form = begin_with(Own(data=folder)).recipe
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
-    with pytest.raises(GossipError, match="--backbone FOLDER"):
+    with pytest.raises(GossipError, match="weights of tiny"):
         in_form(Own(data=folder), form)
     assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), form).odd == ()
 
