@@ -5,41 +5,79 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.backbones.dinov2_weights import EPSILON, GRID, HEADS, PATCH, prepare
-from gossip.backbones.layers import Floats, Layer, Tensors, normalised
+from gossip.backbones.dinov2_weights import EPSILON, GRID, HEADS, PATCH, Block, prepare
+from gossip.backbones.kernels.activations import GELU, LINEAR
+from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
+from gossip.backbones.kernels.dense import PANEL, Dense
+from gossip.backbones.kernels.transformer import attend, layer_norm
+from gossip.backbones.kernels.windows import FirstConvolution
+from gossip.backbones.layers import Floats, Layer, Tensors, check_pixels
+
+SIDE = GRID * PATCH
 
 
 class Network:
     """See `extractor.Network`."""
 
     def __init__(self, tensors: Tensors) -> None:
-        self._weights = prepare(tensors)
+        weights = prepare(tensors)
+        self._patches = FirstConvolution(weights.patches, LINEAR, stride=PATCH, padding=0)
+        self._positions = weights.positions.copy()
+        self._positions[0] += weights.class_token
+        self._blocks = [_Block(block) for block in weights.blocks]
+        self._norm = _Norm(weights.norm)
+        self._scratch = Scratch()
+        self._forward(np.zeros((SIDE, SIDE, 3), np.uint8), self._blocks[-1:])  # compiles the kernels, or loads them
 
     def features(self, pixels: NDArray[np.uint8]) -> Floats:
-        """float32[384] of uint8[224, 224, 3]."""
-        weights = self._weights
-        patches = normalised(pixels).reshape(GRID, PATCH, GRID, PATCH, 3).transpose(0, 2, 4, 1, 3)
-        x = np.vstack([weights.class_token, _dense(patches.reshape(GRID**2, -1), weights.patches)]) + weights.positions
-        for block in weights.blocks:
-            y = _norm(x, block.norm1)
-            q, k, v = (
-                _dense(y, layer).reshape(len(y), HEADS, -1).transpose(1, 0, 2)
-                for layer in (block.query, block.key, block.value)
+        """float32[384] of uint8[224, 224, 3]. Raises ValueError for other pixels."""
+        check_pixels(pixels, SIDE)
+        return self._forward(pixels, self._blocks)
+
+    def _forward(self, pixels: NDArray[np.uint8], blocks: list[_Block]) -> Floats:
+        x = self._scratch("tokens", *self._positions.shape)
+        x[:] = self._positions
+        self._patches(pixels, x[1:], residual=True)
+        for block in blocks[:-1]:
+            block.update(x, len(x), self._scratch)
+        blocks[-1].update(x, 1, self._scratch)
+        return self._norm(x[:1], np.empty_like(x[:1]))[0]
+
+
+class _Norm:
+    def __init__(self, layer: Layer) -> None:
+        self._weight, self._bias = map(with_padded_channels, layer)
+
+    def __call__(self, x: Floats, out: Floats) -> Floats:
+        layer_norm(x, self._weight, self._bias, EPSILON, out)
+        return out
+
+
+class _Block:
+    def __init__(self, block: Block) -> None:
+        self._norm1, self._norm2 = _Norm(block.norm1), _Norm(block.norm2)
+        self._query, self._key, self._value = Dense(block.query), Dense(block.key), Dense(block.value)
+        self._output = Dense(block.output)
+        # The hidden layer is computed in parts as wide as a token, so that its values stay in the second-level cache.
+        width, hidden = block.fc2.weight.shape
+        self._parts = [
+            (
+                Dense(Layer(block.fc1.weight[first : first + width], block.fc1.bias[first : first + width]), GELU),
+                Dense(Layer(block.fc2.weight[:, first : first + width], block.fc2.bias * np.float32(first == 0))),
             )
-            scores = (q * q.shape[2] ** -0.5) @ k.transpose(0, 2, 1)
-            shares = np.exp(scores - scores.max(2, keepdims=True))
-            y = shares @ v / shares.sum(2, keepdims=True)
-            x += _dense(y.transpose(1, 0, 2).reshape(x.shape), block.output)
-            y = _dense(_norm(x, block.norm2), block.fc1)
-            x += _dense(
-                0.5 * y * (1 + np.tanh(y * (0.7975 + y * y * (0.037 - 0.00035 * np.minimum(y * y, 36))))), block.fc2
-            )
-        return _norm(x[:1], weights.norm)[0]
+            for first in range(0, hidden, width)
+        ]
 
-
-def _dense(x: Floats, layer: Layer) -> Floats:
-    return x @ layer.weight.reshape(len(layer.bias), -1).T + layer.bias
-
-
-def _norm(x: Floats, layer: Layer) -> Floats:
-    return (x - x.mean(1, keepdims=True)) / np.sqrt(x.var(1, keepdims=True) + EPSILON) * layer.weight + layer.bias
+    def update(self, x: Floats, count: int, scratch: Scratch) -> None:
+        """Replace the first `count` tokens of x, float32[tokens, width], by the block's outputs."""
+        tokens, width = x.shape
+        normed = self._norm1(x, scratch("normed", tokens, width))
+        keys = self._key(normed, scratch("keys", tokens, width))
+        values = self._value(normed, scratch("values", tokens, width))
+        x, normed, hidden = x[:count], normed[:count], scratch("hidden", count, width)
+        queries = self._query(normed, hidden)
+        attend(queries, keys, values, HEADS, scratch("scores", tokens + width // HEADS + 1, PANEL), normed)
+        self._output(normed, x, residual=True)
+        self._norm2(x, normed)
+        for fc1, fc2 in self._parts:
+            fc2(fc1(normed, hidden), x, residual=True)

@@ -40,3 +40,9 @@ class Layer(NamedTuple):
 def normalised(pixels: NDArray[np.uint8]) -> Floats:
     """What a network reads, of uint8[..., 3]."""
     return (pixels / np.float32(255) - MEAN) / STD
+
+
+def check_pixels(pixels: NDArray[np.uint8], side: int) -> None:
+    """Raises ValueError unless they are uint8[side, side, 3]; the kernels check nothing."""
+    if pixels.dtype != np.uint8 or pixels.shape != (side, side, 3):
+        raise ValueError(f"pixels are {pixels.dtype}{list(pixels.shape)}; expected uint8[{side}, {side}, 3]")

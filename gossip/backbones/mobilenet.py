@@ -2,44 +2,69 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from gossip.backbones.layers import Floats, Layer, Tensors, normalised
-from gossip.backbones.mobilenet_weights import prepare
+from gossip.backbones.kernels.activations import HARD_SIGMOID, HARD_SWISH, RELU
+from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
+from gossip.backbones.kernels.dense import Dense, without_tiny
+from gossip.backbones.kernels.depthwise import average, depthwise, scale
+from gossip.backbones.kernels.windows import FirstConvolution
+from gossip.backbones.layers import Floats, Tensors, check_pixels
+from gossip.backbones.mobilenet_weights import Block, prepare
+
+SIDE = 224
 
 
 class Network:
     """See `extractor.Network`."""
 
     def __init__(self, tensors: Tensors) -> None:
-        self._weights = prepare(tensors)
+        weights = prepare(tensors)
+        self._stem = FirstConvolution(weights.stem, HARD_SWISH, stride=2, padding=1)
+        self._blocks = [_Block(block) for block in weights.blocks]
+        self._last, self._head = Dense(weights.last, HARD_SWISH), Dense(weights.head, HARD_SWISH)
+        self._scratch = Scratch()
+        self.features(np.zeros((SIDE, SIDE, 3), np.uint8))  # compiles the kernels, or loads them
 
     def features(self, pixels: NDArray[np.uint8]) -> Floats:
-        """float32[1280] of uint8[224, 224, 3]."""
-        weights = self._weights
-        x = _activation(_dense(_windows(normalised(pixels), 3, 2).reshape(112, 112, -1), weights.stem), True)
-        for block in weights.blocks:
-            y = _activation(_dense(x, block.expand), block.hard_swish) if block.expand else x
-            weight, bias = block.depthwise
-            y = np.einsum("yxcij,cij->yxc", _windows(y, weight.shape[2], block.stride), weight[:, 0]) + bias
-            y = _activation(y, block.hard_swish)
-            if block.gate:
-                squeezed = _activation(_dense(y.mean((0, 1)), block.gate[0]), False)
-                y *= (_dense(squeezed, block.gate[1]) / 6 + 0.5).clip(0, 1)
-            x = _dense(y, block.project) + (x if block.residual else 0)
-        return _activation(_dense(_activation(_dense(x, weights.last), True).mean((0, 1)), weights.head), True)
+        """float32[1280] of uint8[224, 224, 3]. Raises ValueError for other pixels."""
+        check_pixels(pixels, SIDE)
+        scratch = self._scratch
+        x = self._stem(pixels, scratch("x", (SIDE // 2) ** 2, self._stem.outputs))
+        for block in self._blocks:
+            x = block(x, scratch)
+        x = self._last(x, scratch("expanded", len(x), self._last.outputs))
+        return self._head(_mean(x, scratch), np.empty((1, self._head.outputs), np.float32))[0]
 
 
-def _windows(x: Floats, size: int, stride: int) -> Floats:
-    padded = np.pad(x, [(size // 2,) * 2] * 2 + [(0, 0)])
-    return sliding_window_view(padded, (size, size), (0, 1))[::stride, ::stride]
+class _Block:
+    def __init__(self, block: Block) -> None:
+        self._activation = HARD_SWISH if block.hard_swish else RELU
+        self._expand = Dense(block.expand, self._activation) if block.expand else None
+        self._weight = with_padded_channels(without_tiny(block.depthwise.weight[:, 0].transpose(1, 2, 0)))
+        self._bias = with_padded_channels(block.depthwise.bias)
+        self._gate = (Dense(block.gate[0], RELU), Dense(block.gate[1], HARD_SIGMOID)) if block.gate else None
+        self._project = Dense(block.project)
+        self._stride, self._residual = block.stride, block.residual
+
+    def __call__(self, x: Floats, scratch: Scratch) -> Floats:
+        """The outputs for x, float32[pixels, channels]. Both are the scratch array "x"."""
+        pixels, channels = len(x) // self._stride**2, len(self._bias)
+        expanded = self._expand(x, scratch("expanded", len(x), channels)) if self._expand else x
+        y = scratch("y", pixels, channels)
+        depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._stride, self._activation, y)
+        if self._gate:
+            squeeze, excite = self._gate
+            mean = _mean(y, scratch)
+            scale(y, excite(squeeze(mean, scratch("squeezed", 1, squeeze.outputs)), mean))
+        out = x if self._residual else scratch("x", pixels, self._project.outputs)
+        return self._project(y, out, residual=self._residual)
 
 
-def _dense(x: Floats, layer: Layer) -> Floats:
-    return x @ layer.weight.reshape(len(layer.bias), -1).T + layer.bias
-
-
-def _activation(x: Floats, hard_swish: bool) -> Floats:
-    return x * (x / 6 + 0.5).clip(0, 1) if hard_swish else np.maximum(x, 0)
+def _mean(x: Floats, scratch: Scratch) -> Floats:
+    mean = scratch("mean", 1, x.shape[1])
+    average(x, mean)
+    return mean

@@ -1,0 +1,113 @@
+"""Activation functions and powers of two, of vectors."""
+
+from __future__ import annotations
+
+import math
+
+from llvmlite import ir
+from numba import types
+from numba.extending import intrinsic
+
+from gossip.kernels.lanes import LANES, VECTOR, lanes, multiply_add
+
+LINEAR, RELU, HARD_SIGMOID, HARD_SWISH, GELU = range(5)
+
+# The normal distribution's tail beyond x is 0.5 / polynomial(x) ** 16, within 1.5e-7 (Abramowitz and Stegun 26.2.19).
+_TAIL = (1.0, 0.0498673470, 0.0211410061, 0.0032776263, 0.0000380036, 0.0000488906, 0.0000053830)
+_TAIL_END = 8.0  # the tail is taken as constant from here, so that the power does not overflow
+_POWER = tuple(math.log(2) ** n / math.factorial(n) for n in range(6))  # 2 ** x within 4e-6, for |x| <= 0.5
+_EXPONENT_MIN = -64.0  # products with smaller powers could be denormals, which are slow
+_ROUNDER = 1.5 * 2**23 + 127  # adding it leaves a rounded number, plus float32's exponent bias, in the lowest bits
+
+
+@intrinsic
+def activate(typing_context, activation, value):
+    """The function that `activation`, a constant above, names."""
+
+    def emit(context, builder, signature, args):
+        activation, x = args
+        done = builder.append_basic_block("activated")
+        switch = builder.switch(activation, done)
+        results = [(x, builder.block)]
+        for number, function in {
+            RELU: _relu,
+            HARD_SIGMOID: _hard_sigmoid,
+            HARD_SWISH: _hard_swish,
+            GELU: _gelu,
+        }.items():
+            builder.position_at_end(builder.append_basic_block(function.__name__))
+            switch.add_case(activation.type(number), builder.block)
+            results.append((function(builder, x), builder.block))
+            builder.branch(done)
+        builder.position_at_end(done)
+        result = builder.phi(VECTOR)
+        for arrival in results:
+            result.add_incoming(*arrival)
+        return result
+
+    return lanes(types.intp, lanes), emit
+
+
+@intrinsic
+def power_of_two(typing_context, exponent):
+    """2 ** exponent, for exponents up to 0; at least 2 ** -64."""
+
+    def emit(context, builder, signature, args):
+        x = _larger(builder, args[0], _all(_EXPONENT_MIN))
+        rounded = builder.fadd(x, _all(_ROUNDER))
+        fraction = builder.fsub(x, builder.fsub(rounded, _all(_ROUNDER)))
+        words = ir.VectorType(ir.IntType(32), LANES)
+        whole = builder.shl(builder.bitcast(rounded, words), ir.Constant(words, [23] * LANES))
+        return builder.fmul(builder.bitcast(whole, VECTOR), _polynomial(builder, _POWER, fraction))
+
+    return lanes(lanes), emit
+
+
+@intrinsic
+def larger(typing_context, a, b):
+    """The larger one. Unlike `lanes.maximum` it may drop a NaN, and is one instruction on x86."""
+
+    def emit(context, builder, signature, args):
+        return _larger(builder, *args)
+
+    return lanes(lanes, lanes), emit
+
+
+def _relu(builder, x):
+    return _larger(builder, x, _all(0))
+
+
+def _hard_sigmoid(builder, x):
+    return _smaller(builder, _relu(builder, multiply_add(builder, x, _all(1 / 6), _all(0.5))), _all(1))
+
+
+def _hard_swish(builder, x):
+    return builder.fmul(x, _hard_sigmoid(builder, x))
+
+
+def _gelu(builder, x):
+    """relu(x) - |x| * tail(|x|)."""
+    distance = _smaller(builder, _larger(builder, x, builder.fneg(x)), _all(_TAIL_END))
+    power = _polynomial(builder, _TAIL, distance)
+    for _ in range(4):
+        power = builder.fmul(power, power)
+    return multiply_add(builder, builder.fdiv(distance, power), _all(-0.5), _relu(builder, x))
+
+
+def _polynomial(builder, coefficients, x):
+    total = _all(coefficients[-1])
+    for coefficient in coefficients[-2::-1]:
+        total = multiply_add(builder, total, x, _all(coefficient))
+    return total
+
+
+def _larger(builder, a, b):
+    return builder.select(builder.fcmp_ordered(">", a, b), a, b)
+
+
+def _smaller(builder, a, b):
+    return builder.select(builder.fcmp_ordered("<", a, b), a, b)
+
+
+def _all(number):
+    return ir.Constant(VECTOR, [float(number)] * LANES)

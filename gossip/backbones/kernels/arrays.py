@@ -1,0 +1,45 @@
+"""Arrays as the kernels need them: aligned to cache lines, with padded channels."""
+
+from __future__ import annotations
+
+import math
+import threading
+
+import numpy as np
+
+from gossip.backbones.layers import Floats
+from gossip.kernels.lanes import LANES
+
+
+def padded(channels: int) -> int:
+    """The next multiple of 16."""
+    return -(-channels // LANES) * LANES
+
+
+def aligned(*shape: int) -> Floats:
+    """Zeros that start at a cache line. Memory for one more vector follows them."""
+    size = math.prod(shape)
+    memory = np.zeros(size + 2 * LANES, np.float32)
+    start = -memory.ctypes.data // memory.itemsize % LANES
+    return memory[start : start + size].reshape(shape)
+
+
+def with_padded_channels(values: Floats) -> Floats:
+    """An aligned copy whose last axis is padded."""
+    copy = aligned(*values.shape[:-1], padded(values.shape[-1]))
+    copy[..., : values.shape[-1]] = values
+    return copy
+
+
+class Scratch(threading.local):
+    """Each thread's arrays for intermediate values. They are kept, because new memory costs a page fault per 4 kB."""
+
+    def __init__(self) -> None:
+        self._memory: dict[str, Floats] = {}
+
+    def __call__(self, name: str, *shape: int) -> Floats:
+        """An aligned array with any content. Arrays of the same name may share their memory."""
+        size = math.prod(shape)
+        if name not in self._memory or self._memory[name].size < size:
+            self._memory[name] = aligned(size)
+        return self._memory[name][:size].reshape(shape)

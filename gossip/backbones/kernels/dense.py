@@ -1,0 +1,76 @@
+"""Dense layers, which are also convolutions of size 1: a matrix product with its bias, activation and residual."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gossip.backbones.kernels.activations import LINEAR, activate
+from gossip.backbones.kernels.arrays import aligned, with_padded_channels
+from gossip.backbones.kernels.compiling import kernel
+from gossip.backbones.layers import Floats, Layer
+from gossip.kernels.lanes import LANES, add, ahead, at, load, prefetch, store
+from gossip.kernels.tile import ADD, PLAIN, ROWS, VECTORS, ZEROS, multiply
+
+PANEL = VECTORS * LANES  # outputs of one tile
+BAND = 264  # rows that stay in the second-level cache while all panels pass: a multiple of ROWS, and all of 257 tokens
+PREFETCHES_MAX = 64  # cache lines of the next panel that one tile asks for
+WEIGHT_MIN = 1e-15  # smaller ones become 0: their products could be denormals, which are slow
+
+
+class Dense:
+    """A layer whose weights are packed in the order in which they are read: float32[panels, inputs, PANEL]."""
+
+    def __init__(self, layer: Layer, activation: int = LINEAR) -> None:
+        """layer.weight: float32[outputs, ...]; the other axes are the inputs."""
+        weight = layer.weight.reshape(len(layer.bias), -1)
+        self._panels = aligned(-(-len(weight) // PANEL), weight.shape[1], PANEL)
+        for number, panel in enumerate(self._panels):
+            part = weight[number * PANEL : (number + 1) * PANEL]
+            panel[:, : len(part)] = without_tiny(part).T
+        self._bias = with_padded_channels(layer.bias)
+        self._activation = activation
+        self.outputs = len(self._bias)  # with padding
+
+    def __call__(self, x: Floats, out: Floats, *, residual: bool = False) -> Floats:
+        """Write the outputs of x, float32[rows, inputs or more], to out, float32[rows, outputs], and return that.
+
+        residual: add them to what is in `out`; only for a layer without an activation.
+        """
+        _dense(x, self._panels, self._bias, self._activation, ADD if residual else ZEROS, out)
+        return out
+
+
+def without_tiny(weight: Floats) -> Floats:
+    """The weights, with 0 for those below WEIGHT_MIN."""
+    return np.where(np.abs(weight) < WEIGHT_MIN, np.float32(0), weight)
+
+
+@kernel
+def _dense(x, panels, bias, activation, start, out):
+    (rows, outputs), x_row, inputs = out.shape, x.shape[1], panels.shape[1]
+    lines = inputs * VECTORS
+    for band in range(0, rows, BAND):
+        for first in range(0, outputs, PANEL):
+            vectors = min(VECTORS, (outputs - first) // LANES)
+            panel, biases = at(panels, first * inputs), at(bias, first)
+            fetched = 0 if band == 0 else lines
+            for row in range(band, min(band + BAND, rows), ROWS):
+                # The weights come from main memory, and the first tile of a panel would wait for them.
+                count = min(PREFETCHES_MAX, lines - fetched)
+                for line in range(count):
+                    prefetch(panel, lines + fetched + line)
+                fetched += count
+                height = min(ROWS, rows - row)
+                tile = at(out, row * outputs + first)
+                multiply(
+                    height, vectors, start, np.intp(PLAIN),
+                    tile, outputs, np.intp(LANES), tile, tile,
+                    at(x, row * x_row), x_row, np.intp(1), np.intp(0),
+                    panel, np.intp(LANES), np.intp(PANEL), np.intp(0),
+                    np.intp(1), inputs,
+                )  # fmt: skip
+                for vector in range(vectors):
+                    shift = load(biases, vector)
+                    for r in range(height):
+                        cells = ahead(tile, r * outputs)
+                        store(cells, vector, activate(activation, add(load(cells, vector), shift)))

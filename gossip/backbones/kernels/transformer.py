@@ -1,0 +1,91 @@
+"""Layer normalisation and attention."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gossip.backbones.kernels.activations import larger, power_of_two
+from gossip.backbones.kernels.compiling import kernel
+from gossip.backbones.kernels.dense import PANEL
+from gossip.kernels import lanes
+from gossip.kernels.lanes import LANES, add, add_product, ahead, at, load, splat, store, subtract, sum_lanes, zeros
+from gossip.kernels.tile import PLAIN, ROWS, VECTORS, ZEROS, multiply
+
+LOG2_E = math.log2(math.e)
+
+
+@kernel
+def layer_norm(x, weight, bias, epsilon, out):
+    """out = (x - mean) / sqrt(variance + epsilon) * weight + bias, row by row; the channels have no padding."""
+    rows, channels = x.shape
+    for row in range(rows):
+        values, total, squares = at(x, row * channels), zeros(), zeros()
+        for vector in range(channels // LANES):
+            total = add(total, load(values, vector))
+        mean = splat(sum_lanes(total) / channels)
+        for vector in range(channels // LANES):
+            centred = subtract(load(values, vector), mean)
+            squares = add_product(squares, centred, centred)
+        factor = splat(1 / math.sqrt(sum_lanes(squares) / channels + epsilon))
+        for vector in range(channels // LANES):
+            scaled = lanes.multiply(subtract(load(values, vector), mean), factor)
+            result = add_product(load(at(bias, 0), vector), scaled, load(at(weight, 0), vector))
+            store(at(out, row * channels), vector, result)
+
+
+@kernel
+def attend(queries, keys, values, heads, scratch, out):
+    """out = softmax(queries @ keys.T / sqrt(size)) @ values, for the `size` channels of each head.
+
+    queries, out: float32[n, heads * size]. keys, values: float32[tokens, heads * size]. scratch: float32[tokens + size
+    + 1, PANEL]. A panel of queries is transposed, so that a lane is a query and the softmax needs no sum across lanes.
+    """
+    tokens, channels = keys.shape
+    size = channels // heads
+    scale = np.float32(LOG2_E / math.sqrt(size))
+    panel, totals, scores = at(scratch, 0), at(scratch, size * PANEL), at(scratch, (size + 1) * PANEL)
+    for head in range(0, channels, size):
+        for first in range(0, len(queries), PANEL):
+            count = min(PANEL, len(queries) - first)
+            vectors = (count + LANES - 1) // LANES
+            for query in range(vectors * LANES):
+                source = at(queries, (first + min(query, count - 1)) * channels + head)
+                for channel in range(size):
+                    panel[channel * PANEL + query] = source[channel] * scale
+            _product(at(keys, head), channels, np.intp(1), tokens, size, panel, vectors, scores)
+            for vector in range(vectors):
+                store(totals, vector, _exponentiate(ahead(scores, vector * LANES), tokens))
+            _product(at(values, head), np.intp(1), channels, size, tokens, scores, vectors, panel)
+            for query in range(count):
+                target, factor = at(out, (first + query) * channels + head), np.float32(1) / totals[query]
+                for channel in range(size):
+                    target[channel] = panel[channel * PANEL + query] * factor
+
+
+@kernel
+def _exponentiate(scores, rows):
+    """Replace the first vector of each row of a panel by 2 ** (it - the largest of them), and return their sum."""
+    largest, total = load(scores, 0), zeros()
+    for row in range(rows):
+        largest = larger(largest, load(scores, row * VECTORS))
+    for row in range(rows):
+        power = power_of_two(subtract(load(scores, row * VECTORS), largest))
+        store(scores, row * VECTORS, power)
+        total = add(total, power)
+    return total
+
+
+@kernel
+def _product(left, left_row, left_step, rows, steps, right, vectors, out):
+    """out = left @ right, where left is [rows, steps] with these strides, and the others are panels."""
+    for row in range(0, rows, ROWS):
+        tile = ahead(out, row * PANEL)
+        multiply(
+            min(ROWS, rows - row), vectors, np.intp(ZEROS), np.intp(PLAIN),
+            tile, np.intp(PANEL), np.intp(LANES), tile, tile,
+            ahead(left, row * left_row), left_row, left_step, np.intp(0),
+            right, np.intp(LANES), np.intp(PANEL), np.intp(0),
+            np.intp(1), steps,
+        )  # fmt: skip
