@@ -212,6 +212,7 @@ class Node:
         if ban := self.commands.ban_of(event.peer):  # it was away when it was banned: let it know
             return [ev.Send(event.peer, ban), ShutOut(event.peer)]
         self.greetings.on_link_up(event.peer, event.greeting)
+        self.progress.early.on_link_up(event)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
             effects += self.donor.point_elsewhere(event.peer)
@@ -233,6 +234,7 @@ class Node:
         effects += self.links.on_link_down(event.peer, now, event.reason)
         effects += self.exchanges.on_link_down(event.peer)
         self.greetings.on_link_down(event.peer)
+        self.progress.early.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
         self.keys.on_link_down(event.peer)
         self.donor.on_link_down(event.peer)

@@ -8,6 +8,7 @@ import pytest
 
 from gossip.protocol.ending.early_stopping import CONVERGED, Measured, is_plateau
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.wire_events import LinkDown, LinkUp
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
@@ -76,6 +77,17 @@ def test_a_latecomer_begins_the_watch_anew_although_it_could_be_outvoted() -> No
     swarm.run(JOIN_S - 2)
     add(swarm, falling)
     assert 50 < ends_at(swarm) < 65
+
+
+@pytest.mark.parametrize("address", ["10.0.0.9:7700", ""], ids=["a newcomer", "a status request"])
+def test_a_run_waits_only_for_a_newcomer_that_prepares_its_data(address: str) -> None:
+    swarm, key = swarm_of(flat, flat), bytes(range(32))
+    swarm.run(JOIN_S - 2)
+    swarm.nodes["n0"].engine.on_transport(LinkUp(key, False, address))
+    swarm.run(8)
+    assert [node.node.progress.is_cooling_down for node in swarm.nodes.values()] == [not address] * 2
+    swarm.nodes["n0"].engine.on_transport(LinkDown(key, "it gave up"))
+    assert swarm.run(2, lambda: swarm.nodes["n0"].node.progress.is_cooling_down)
 
 
 def test_a_member_that_restarts_in_the_cooldown_goes_on_with_it() -> None:

@@ -3,7 +3,7 @@
 A member's own copy soon scores 99 % on that member's classes, whatever the common model knows. So each member tests the
 model as it was right after its last exchanges, in which its own classes have no advantage over the partner's, and
 watches the loss as well as the accuracy. Its status says whether these are on a plateau. Every arrival begins the watch
-anew.
+anew, and no cooldown begins while a newcomer still prepares its data, which may take minutes for photos.
 
 When more than two thirds of the members are on a plateau, the rest of the schedule is run through in a third of the
 time that the run has taken so far: much of a model's accuracy comes from the last steps, at a small learning rate.
@@ -19,6 +19,7 @@ from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
 from gossip.protocol.interface.messages import COOLDOWN_UNITS
+from gossip.protocol.interface.wire_events import LinkUp
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 
@@ -73,6 +74,7 @@ class EarlyStopping:
         self._history: deque[Measured] = deque(maxlen=EVALUATIONS_KEPT)
         self._plateaus = 0  # evaluations in a row that showed one: a single one may be noise
         self._present: dict[bytes, bool] = {}  # living members, and whether they have a model
+        self._newcomers: set[bytes] = set()  # linked nodes that are no members yet
         self._count_at = -math.inf
         self._from = 0  # the share of the run's limit at which the cooldown began, in COOLDOWN_UNITS; 0 before
 
@@ -91,6 +93,14 @@ class EarlyStopping:
         began = self._from / COOLDOWN_UNITS
         return min(1.0, share if share <= began else began + (share - began) * self.speed_up)
 
+    def on_link_up(self, link: LinkUp) -> None:
+        """A node that dials us and listens itself will be a member; one that only asks for a status does not listen."""
+        if link.address and not link.dialed and self._after_s < math.inf:
+            self._newcomers.add(link.peer)
+
+    def on_link_down(self, peer: bytes) -> None:
+        self._newcomers.discard(peer)
+
     def on_evaluation(self, measured: Measured) -> None:
         self._history.append(measured)
         self._plateaus = self._plateaus + 1 if is_plateau(list(self._history)) else 0
@@ -107,6 +117,8 @@ class EarlyStopping:
             self._history.clear()
             self._plateaus = 0
         self._present = present
+        self._newcomers -= present.keys()
+        is_awaited = bool(self._newcomers) or any(member.status.awaits_newcomer for member in members)
         others = [member.status for member in members if present[member.key]]
         begun = [status.cooldown_from for status in others if status.cooldown_from]
         votes = [self._is_on_plateau, *(status.is_on_plateau for status in others)]
@@ -114,7 +126,7 @@ class EarlyStopping:
             if begun and 2 * len(begun) >= len(others):
                 earliest = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
                 self._from = max(earliest, median_low(begun))
-            elif 3 * sum(votes) > 2 * len(votes):
+            elif 3 * sum(votes) > 2 * len(votes) and not is_awaited:
                 self._from = math.ceil(COOLDOWN_UNITS * share)
         self._tell()
 
@@ -130,4 +142,6 @@ class EarlyStopping:
         return self._plateaus > 1 or self.is_cooling_down
 
     def _tell(self) -> None:
-        self._membership.set_status(is_on_plateau=self._is_on_plateau, cooldown_from=self._from)
+        self._membership.set_status(
+            is_on_plateau=self._is_on_plateau, cooldown_from=self._from, awaits_newcomer=bool(self._newcomers)
+        )

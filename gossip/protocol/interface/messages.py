@@ -137,6 +137,7 @@ class Status:
     unfrozen: bytes = b""
     frozen_sketch: bytes = b""
     buffer_sketch: bytes = b""
+    awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")

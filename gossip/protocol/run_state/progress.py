@@ -38,7 +38,7 @@ class RunProgress:
         self._time_s = time_s
         self._clock = SwarmClock(membership)
         self._stopping = Stopping(membership, target_accuracy, plateau)
-        self._early = EarlyStopping(membership, early_stop_after_s)
+        self.early = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0
         self._end = ""
         self._has_stopped = False
@@ -66,12 +66,12 @@ class RunProgress:
 
     def while_all_take(self, samples: int) -> float:
         """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
-        return self._early.speed_up * self.training_members * samples / self.samples_total
+        return self.early.speed_up * self.training_members * samples / self.samples_total
 
     def while_s(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, a short time."""
         per_s = max(self._clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
-        return seconds * per_s * self._early.speed_up
+        return seconds * per_s * self.early.speed_up
 
     @property
     def possible_per_s(self) -> float:
@@ -89,12 +89,12 @@ class RunProgress:
 
     def share(self, reading: tuple[float, float]) -> float:
         """Returns the progress that belongs to a reading of the clock, by the run's present length."""
-        return self._early.progress_at(self._share_of_limit(reading))
+        return self.early.progress_at(self._share_of_limit(reading))
 
     @property
     def is_cooling_down(self) -> bool:
         """Has the common model stopped improving, so that the run will end early?"""
-        return self._early.is_cooling_down
+        return self.early.is_cooling_down
 
     @property
     def end(self) -> str:
@@ -139,7 +139,7 @@ class RunProgress:
 
     def on_common_evaluation(self, accuracy: float, loss: float, steps: int) -> None:
         """Takes an evaluation of the common model after so many steps of our own, in a run that may end early."""
-        self._early.on_evaluation(Measured(accuracy, loss, steps))
+        self.early.on_evaluation(Measured(accuracy, loss, steps))
 
     def advance(self, now: float, at_once: bool = False) -> None:
         """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
@@ -191,12 +191,12 @@ class RunProgress:
     def notes(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
         own = {"stopping": self._stopping.notes(), "looks": self._evaluations}
-        return self._clock.notes() | self._early.notes() | own
+        return self._clock.notes() | self.early.notes() | own
 
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
         self._clock.restore(notes)
-        self._early.restore(notes)
+        self.early.restore(notes)
         self._stopping.restore(notes["stopping"])
         self._evaluations = int(notes["looks"])
 
@@ -217,7 +217,7 @@ class RunProgress:
 
     def _judge(self, now: float) -> None:
         if self._clock.has_begun and not self._has_stopped:
-            self._early.count(self._share_of_limit(self.reading), self.run_s, now)
+            self.early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
         if self._follows_others:
             self._end = self._end or FOLLOWED
