@@ -1,23 +1,38 @@
-"""Finds a backbone's weights on this machine, or downloads them from the Hugging Face hub."""
+"""Finds a backbone's weights on this machine, or downloads them from the Hugging Face hub.
+
+A file counts by its size and checksum, whatever its name and origin, and is verified whenever it is read. Downloads and
+copies are kept in the folder "backbones" of gossip's cache, or of the temporary folder where the cache has no room.
+"""
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import hashlib
 import json
 import os
+import shutil
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.backbones import hub
 from gossip.backbones.catalog import BACKBONES, NONE, Backbone, find_backbone
-from gossip.data.download import download
-from gossip.data.recipes import RecipeFile
-from gossip.data.store import cache_folder
-from gossip.errors import DataError, SpecError
+from gossip.backbones.hub import FILE
+from gossip.data.download import DownloadError, progress_bar
+from gossip.data.store import NOWHERE, cache_folder, spare_folder
+from gossip.errors import DataError, SpecError, cause
 from gossip.util.atomic_files import write_atomically
 
-FILE = "model.safetensors"
+LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+# Checksum -> a file that the user has named, and that could not be copied to the cache.
+_UNCOPIED: dict[str, Path] = {}
 
 
 class WeightsError(DataError):
@@ -33,55 +48,275 @@ class WeightsError(DataError):
         self.is_offline = is_offline
 
 
-def named(text: str) -> Backbone | None:
-    """The backbone that a user means by a name, or by a folder with its weights; None for "none".
+class _Found(NamedTuple):
+    path: Path
+    content: bytes  # verified
 
-    Weights from a folder are copied to the cache, where later commands find them by name. Raises SpecError.
+
+def named(text: str) -> Backbone | None:
+    """The backbone that a user means by a name, or by a file or folder with its weights; None for "none".
+
+    A folder may be a clone of the repository, or a Hugging Face cache or a part of one. Its weights are copied to our
+    cache, where later commands find them by name. A name wins over a folder of that name with anything else in it.
+    Raises SpecError.
     """
-    if text.lower() == NONE:
+    if text.strip().lower() == NONE:
         return None
-    if not (Path(text) / FILE).is_file():
-        return find_backbone(text)
-    content = (Path(text) / FILE).read_bytes()
-    for backbone in BACKBONES.values():
-        if backbone.sha256 == hashlib.sha256(content).hexdigest():
-            cache_file(backbone).parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(cache_file(backbone), content)
-            return backbone
-    raise SpecError(f"{text}: not the weights of a known backbone; expected those of {', '.join(BACKBONES)}")
+    place = Path(text)
+    with suppress(RuntimeError):  # ~ of an unknown user
+        place = place.expanduser()
+    try:
+        backbone = find_backbone(text)
+    except SpecError:
+        if not text or not os.path.lexists(place):
+            raise
+        for backbone in BACKBONES.values():
+            if _adopt(place, backbone):
+                return backbone
+        raise SpecError(f"{text}: {_why_not_weights(place)}") from None
+    _adopt(place, backbone)
+    return backbone
 
 
 def is_here(backbone: Backbone) -> bool:
     """Whether `fetch` probably needs no network. Reads no file."""
-    return cache_file(backbone).is_file()
+    return any(_size(path) == backbone.bytes for path in _local_files(backbone))
 
 
 def fetch(backbone: Backbone) -> Path:
-    """The file with the weights, downloaded if it is not here. Raises DataError."""
-    path = cache_file(backbone)
-    if not path.is_file():
-        if os.environ.get("HF_HUB_OFFLINE"):
-            reason = "HF_HUB_OFFLINE is set"
-            raise WeightsError(f"the weights of {backbone.name} are not on this machine, and {reason}", reason, True)
-        url = f"https://huggingface.co/{backbone.repository}/resolve/{backbone.revision}/{FILE}"
-        file = RecipeFile(role="manifest", name=FILE, bytes=backbone.bytes, sha256=backbone.sha256, urls=(url,))
-        content = download(file, path.with_suffix(".part"), lambda name, done, total: None)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, content)
-    return path
+    """The verified file with the weights. A missing or damaged one is downloaded, with progress on standard error.
+
+    Raises WeightsError.
+    """
+    return _obtain(backbone).path
 
 
 def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
-    """The float32 weights, read-only, by their names in the file. Raises DataError."""
-    content = fetch(backbone).read_bytes()
+    """The float32 weights, read-only and aligned, by their names in the file. Raises WeightsError."""
+    content = _obtain(backbone).content
     start = 8 + int.from_bytes(content[:8], "little")
     found = {}
     for name, entry in json.loads(content[8:start]).items():
         if entry.get("dtype") == "F32":
             first, end = entry["data_offsets"]
-            found[name] = np.frombuffer(content, "<f4", (end - first) // 4, start + first).reshape(entry["shape"])
+            # A copy, because a header of odd length misaligns the numbers, and a view would keep the file in memory.
+            found[name] = (
+                np.frombuffer(content, "<f4", (end - first) // 4, start + first).reshape(entry["shape"]).copy()
+            )
+            found[name].flags.writeable = False
     return found
 
 
 def cache_file(backbone: Backbone) -> Path:
+    """Where the weights are kept if the cache can be written. The file may not exist."""
     return cache_folder() / "backbones" / f"{backbone.name}-{backbone.sha256[:8]}.safetensors"
+
+
+# -- Files on this machine ------------------------------------------------------------------------------------
+
+
+def _goals(backbone: Backbone) -> tuple[Path, Path]:
+    """Where we may keep the weights, the better place first."""
+    return cache_file(backbone), spare_folder() / "backbones" / cache_file(backbone).name
+
+
+def _local_files(backbone: Backbone) -> Iterator[Path]:
+    yield from _goals(backbone)
+    yield from _safetensors_in(cache_file(backbone).parent)  # copied there by hand
+    if backbone.sha256 in _UNCOPIED:
+        yield _UNCOPIED[backbone.sha256]
+    for folder in hub.cache_folders():
+        yield from hub.files_in(folder, backbone)
+
+
+def _safetensors_in(folder: Path) -> list[Path]:
+    try:
+        return sorted(path for path in folder.iterdir() if path.suffix == ".safetensors")
+    except (OSError, ValueError):
+        return []
+
+
+def _size(path: Path) -> int | None:
+    """None for anything but a regular file."""
+    try:
+        return path.stat().st_size if path.is_file() else None
+    except OSError:
+        return None
+
+
+def _first_intact(paths: Iterable[Path], backbone: Backbone) -> _Found | None:
+    """Reads only files of the right size."""
+    for path in paths:
+        if _size(path) == backbone.bytes:
+            with suppress(OSError):
+                content = path.read_bytes()
+                if hashlib.sha256(content).hexdigest() == backbone.sha256:
+                    return _Found(path, content)
+    return None
+
+
+def _adopt(place: Path, backbone: Backbone) -> bool:
+    """Copy the weights from a file or folder to the cache. Returns whether it has them."""
+    found = _first_intact([place, *_safetensors_in(place), *hub.files_in(place, backbone)], backbone)
+    if found and not _first_intact(_goals(backbone), backbone):
+        try:
+            _keep(backbone, found.content)
+        except OSError:
+            _UNCOPIED[backbone.sha256] = found.path.absolute()
+    return found is not None
+
+
+def _why_not_weights(place: Path) -> str:
+    """The complaint about a file or folder that has no backbone's weights."""
+    expected = " or ".join(f"{each.repository} ({each.bytes:,} bytes)" for each in BACKBONES.values())
+    in_cache = (path for backbone in BACKBONES.values() for path in hub.files_in(place, backbone))
+    for path in (place, place / FILE, *_safetensors_in(place), *in_cache):
+        if (size := _size(path)) is None:
+            continue
+        name = "the file" if path == place else str(path.relative_to(place))
+        try:
+            with path.open("rb") as file:
+                is_pointer = file.read(len(LFS_POINTER)) == LFS_POINTER
+        except OSError as error:
+            return f"{name} cannot be read ({cause(error)}); check its permissions"
+        if is_pointer:
+            return f"{name} is a Git LFS pointer, not the weights; run git lfs pull in the clone"
+        for backbone in BACKBONES.values():
+            if size == backbone.bytes:
+                return f"{name} has the size of {backbone.name}'s weights, but another checksum; copy it again"
+        return (
+            f"{name} ({size:,} bytes) is incomplete, or not a known backbone's weights; expected {FILE} of {expected}"
+        )
+    return f"no weights found there; expected the file {FILE} of {expected}"
+
+
+def _keep(backbone: Backbone, content: bytes) -> Path:
+    """Write the weights to the first place that takes them. Raises the cache's OSError."""
+    usual, spare = _goals(backbone)
+    try:
+        write_atomically(usual, content, durable=False)
+        return usual
+    except OSError:
+        with suppress(OSError):
+            write_atomically(spare, content, durable=False)
+            return spare
+        raise
+
+
+# -- Downloads ------------------------------------------------------------------------------------------------
+
+
+def _obtain(backbone: Backbone) -> _Found:
+    if found := _first_intact(_local_files(backbone), backbone):
+        return found
+    if variable := hub.switched_off_by():
+        raise _missing(backbone, f"{variable} is set", f"unset {variable}", is_offline=True)
+    if not (endpoint := hub.endpoint()):
+        raise _missing(backbone, "HF_ENDPOINT is malformed", "set it to https://HOST[:PORT][/PATH]", is_offline=False)
+    try:
+        hub.wait_for_answer(endpoint)
+        goal = _goal_with_room(backbone)
+        with _alone_in(goal.parent):
+            return _first_intact(_goals(backbone), backbone) or _download(backbone, endpoint, goal)
+    except DownloadError as error:
+        raise _failed(backbone, urlsplit(endpoint).hostname or "", error) from error
+    except OSError as error:
+        reason = f"{cache_folder()} cannot be written ({cause(error)})"
+        raise WeightsError(
+            f"the weights of {backbone.name} need {_megabytes(backbone)}, but {reason}; make room, or choose another "
+            "folder with export GOSSIP_CACHE=FOLDER",
+            reason,
+        ) from error
+
+
+def _part_of(goal: Path) -> Path:
+    return goal.with_suffix(".part")
+
+
+def _goal_with_room(backbone: Backbone) -> Path:
+    """The first place that the download fits into; its folder exists. Raises the cache's OSError."""
+    errors = []
+    for goal in _goals(backbone):
+        try:
+            goal.parent.mkdir(parents=True, exist_ok=True)
+            if not os.access(goal.parent, os.W_OK):
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+            disk = shutil.disk_usage(goal.parent)  # some network file systems report a total of 0
+            if disk.total and disk.free + (_size(_part_of(goal)) or 0) < backbone.bytes:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return goal
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+@contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Wait until no other process downloads into this folder. Without locks, each process downloads for itself."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+
+
+def _download(backbone: Backbone, endpoint: str, goal: Path) -> _Found:
+    """Raises DownloadError, and OSError if the file can be kept nowhere."""
+    is_announced = False
+    with progress_bar() as bar:
+
+        def report(name: str, done: int, total: int) -> None:
+            nonlocal is_announced
+            if not is_announced:  # only now, so that a machine without a network prints nothing but the error
+                is_announced = True
+                when = f"again, because {goal} is damaged" if goal.exists() else f"once, to {goal.parent}"
+                what = f"the weights of {name} ({_megabytes(backbone)}, {backbone.licence})"
+                print(f"downloading {what} from {urlsplit(endpoint).hostname} {when}", file=sys.stderr)
+            bar(name, done, total)
+
+        content = hub.download_weights(backbone, endpoint, _part_of(goal), goal, report)
+    found = _first_intact([goal], backbone) or _Found(_keep(backbone, content), content)
+    with suppress(OSError):
+        _part_of(goal).unlink()  # left where the disk became full
+    if found.path != cache_file(backbone):
+        print(
+            f"{cache_folder()} cannot be written, so the weights are kept in {found.path.parent}, until that is "
+            "emptied; to keep them elsewhere: export GOSSIP_CACHE=FOLDER",
+            file=sys.stderr,
+        )
+    return found
+
+
+def _failed(backbone: Backbone, host: str, error: DownloadError) -> WeightsError:
+    reason, remedy, is_offline = {
+        "unreachable": (f"{host} cannot be reached", "check the connection", True),
+        "refused": (f"{host} does not send them", "try again later, or set HF_ENDPOINT to a mirror", True),
+        "interrupted": (f"the download from {host} broke off", "run the command again", False),
+        "different": (f"{host} sent a truncated or altered file", "run the command again", False),
+    }[error.failure]
+    return _missing(backbone, reason, remedy, is_offline=is_offline, detail=str(error).removeprefix(f"{host}: "))
+
+
+def _missing(backbone: Backbone, reason: str, remedy: str, *, is_offline: bool, detail: str = "") -> WeightsError:
+    """The error, with a way that needs no network and works for every command."""
+    path = cache_file(backbone)
+    state = "are not on this machine"
+    if _size(path) is not None:
+        state = f"in {path} {'are damaged' if os.access(path, os.R_OK) else 'cannot be read'}"
+    folder = "$GOSSIP_CACHE/backbones" if cache_folder() == NOWHERE else path.parent
+    return WeightsError(
+        f"the weights of {backbone.name} {state}, and {reason}{detail and f' ({detail})'}; {remedy}, or download "
+        f"{hub.url_of(backbone)} elsewhere and copy it into {folder} (gossip train and gossip node also take "
+        "--backbone FOLDER)",
+        reason,
+        is_offline,
+    )
+
+
+def _megabytes(backbone: Backbone) -> str:
+    return f"{max(1, round(backbone.bytes / 1e6))} MB"

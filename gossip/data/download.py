@@ -17,10 +17,10 @@ import time
 import urllib.error
 import urllib.request
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Literal
 from urllib.parse import urlsplit
 
 from gossip.data.finding import recognise
@@ -41,6 +41,18 @@ DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
 BROKEN = "the connection broke"
 LOGIN = "a web page instead of the file: does this network want you to log in first?"
+LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal
+
+Failure = Literal["unreachable", "refused", "interrupted", "different"]
+"""No connection; an error or a web page instead of the file; only a part arrived; the content is not the expected."""
+
+
+class DownloadError(DataError):
+    """A download has failed. failure: how, at the last url."""
+
+    def __init__(self, text: str, failure: Failure = "refused") -> None:
+        super().__init__(text)
+        self.failure = failure
 
 
 class Part:
@@ -82,6 +94,11 @@ class Part:
         if self._file:
             self._file.truncate(0)
 
+    def rename(self, goal: Path) -> None:
+        """Give the complete file its final name. It stays where it is if that fails."""
+        with suppress(OSError):
+            self._path.replace(goal)
+
     def close(self) -> None:
         """Keep the file for the next attempt. An empty one is deleted, with the folders that were made for it."""
         if self._file is None:
@@ -95,41 +112,94 @@ class Part:
         self._file = None
 
 
-def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = WAIT) -> bytes:
+def download(
+    file: RecipeFile,
+    path: Path,
+    report: Progress,
+    pause: Callable[[float], object] = WAIT,
+    *,
+    goal: Path | None = None,
+    timeout_s: float = NETWORK_TIMEOUT_S,
+) -> bytes:
     """Download a file from the first of its urls that has it, and return its verified content.
 
-    path: holds the part that has arrived until the file is complete. pause: waits for so many seconds. Raises
-    DataError: what was wrong with each url.
+    path: holds the part that has arrived until the file is complete. pause: waits for so many seconds. goal: the
+    complete file is renamed to this, if it is on the disk; the caller has to check. timeout_s: for one connect or read.
+    Raises DownloadError: what was wrong with each url.
     """
     part, complaints = Part(path), []
+    failure: Failure = "refused"
     try:
         for url in file.urls:
             host: str | None = url
             web = WebClient()
             try:
                 host = urlsplit(url).hostname
-                content = _fetch(web, url, file, part, report, pause)
-                part.clear()
+                content = _fetch(web, url, file, part, report, pause, timeout_s)
+                if goal and part.is_kept and len(part.content) == len(content):
+                    part.rename(goal)
+                else:
+                    part.clear()
                 return content
-            except (DataError, ValueError) as error:  # ValueError: the url is malformed
+            except (DownloadError, ValueError) as error:  # ValueError: the url is malformed
+                failure = error.failure if isinstance(error, DownloadError) else "unreachable"
                 complaints.append(f"{host}: {error}{web.proxy_note}")
         if part.content and part.is_kept:
-            complaints.append(f"{_share(part, file)} have arrived, and the next try goes on from there")
-        raise DataError("; ".join(complaints))
+            complaints.append(
+                f"{_share(len(part.content), file.bytes)} have arrived, and the next try goes on from there"
+            )
+        raise DownloadError("; ".join(complaints), failure)
     finally:
         part.close()
 
 
+@contextmanager
+def progress_bar() -> Iterator[Progress]:
+    """A progress bar on standard error, removed when the download ends. Without a terminal, a line now and then."""
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn, TransferSpeedColumn
+    from rich.progress import Progress as Bar
+
+    console = Console(stderr=True)
+    if not console.is_terminal or console.is_dumb_terminal:
+        yield _progress_lines()
+        return
+    name = TextColumn("{task.description}")
+    columns = (name, BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    with Bar(*columns, console=console, transient=True) as bar:
+        console.show_cursor()  # Ctrl-C ends the process at once, which would leave the cursor hidden
+        task = bar.add_task("", total=None)
+        yield lambda name, done, total: bar.update(task, description=name, completed=done, total=total)
+
+
+def _progress_lines() -> Progress:
+    printed_at = time.monotonic()
+
+    def report(name: str, done: int, total: int) -> None:
+        nonlocal printed_at
+        if time.monotonic() - printed_at >= LINE_EVERY_S:
+            printed_at = time.monotonic()
+            print(f"{name}: {_share(done, total)}", file=sys.stderr)
+
+    return report
+
+
 def _fetch(
-    web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
+    web: WebClient,
+    url: str,
+    file: RecipeFile,
+    part: Part,
+    report: Progress,
+    pause: Callable[[float], object],
+    timeout_s: float,
 ) -> bytes:
-    """Download a file from one url. Temporary errors are retried; raises DataError for others, or after too many."""
+    """Download a file from one url. Temporary errors are retried; raises DownloadError for others, or too many."""
     began = furthest = len(part.content)
     pauses = iter(PAUSES_S)
     while True:
         is_continued, asked_s = bool(part.content), 0.0
         try:
-            is_all = _receive(web, url, file, part, report)
+            is_all = _receive(web, url, file, part, report, timeout_s)
             known = recognise(part.content, file.contents)
             if known is not None:
                 return bytes(known)
@@ -138,40 +208,41 @@ def _fetch(
             reason = _difference(part.content, file)
             part.clear()
             if not is_continued:
-                raise DataError(reason)
+                raise DownloadError(reason, "different")
         except urllib.error.HTTPError as error:
             reason = LOGIN if error.code == 511 else f"{error.code} {error.reason}"
             if error.code not in BUSY:
-                raise DataError(reason) from error
+                raise DownloadError(reason, "refused") from error
             asked = error.headers.get("Retry-After", "")
             asked_s = float(asked) if asked.isdecimal() else 0.0
         except (OSError, http.client.HTTPException) as error:
             reason = _reason(error)
             is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == began
             if is_unreachable or isinstance(error, http.client.InvalidURL):
-                raise DataError(reason) from error
+                raise DownloadError(reason, "unreachable") from error
         if len(part.content) > furthest:
             furthest, pauses = len(part.content), iter(PAUSES_S)
         pause_s = next(pauses, None)
         if pause_s is None or asked_s > PAUSE_MAX_S:
-            raise DataError(f"{reason}, again and again" if pause_s is None else f"{reason} for {asked_s:.0f} s")
+            reason += ", again and again" if pause_s is None else f" for {asked_s:.0f} s"
+            raise DownloadError(reason, "interrupted" if furthest > began else "refused")
         pause_s = max(pause_s, asked_s)
         host = urlsplit(url).hostname
-        again = f"at {_share(part, file)}; next try in {pause_s:.0f} s"
+        again = f"at {_share(len(part.content), file.bytes)}; next try in {pause_s:.0f} s"
         print(f"{file.name}: {host}: {reason}, {again}{web.proxy_note}", file=sys.stderr)
         pause(pause_s)
 
 
-def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
+def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, timeout_s: float) -> bool:
     """Request the missing part once. Returns whether the file is complete after it.
 
-    Raises OSError or HTTPException for a failed request, DataError where a web page came instead of the file.
+    Raises OSError or HTTPException for a failed request, DownloadError where a web page came instead of the file.
     """
     headers = {"User-Agent": "gossip-sgd"}
     if part.content:
         headers["Range"] = f"bytes={len(part.content)}-"
     try:
-        response = web.open(urllib.request.Request(url, headers=headers), NETWORK_TIMEOUT_S)
+        response = web.open(urllib.request.Request(url, headers=headers), timeout_s)
     except urllib.error.HTTPError as error:
         if error.code == 416 and part.content:  # Range Not Satisfiable: the file has no more bytes than we have
             return True
@@ -191,8 +262,8 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
                 raise ConnectionError("it sent a different part of the file from the one requested")
             size = int(sent[2] or file.bytes)
         else:
-            if chunk.lstrip().startswith(b"<"):
-                raise DataError(LOGIN)
+            if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # weights begin with a 64-bit length
+                raise DownloadError(LOGIN, "refused")
             part.clear()
         while chunk and len(part.content) <= most:
             DOWNLOADED[file.name] += len(chunk)
@@ -207,13 +278,13 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
 def _difference(content: bytes | bytearray, file: RecipeFile) -> str:
     if len(content) == file.bytes:
         digest = hashlib.sha256(content).hexdigest()
-        return f"it has a file of that size, but not the sha256 the recipe names: {digest}"
-    return f"it sent {'more' if len(content) > file.bytes else 'fewer'} bytes than the {file.bytes:,} the recipe names"
+        return f"it has a file of that size, but with another sha256: {digest}"
+    return f"it sent {'more' if len(content) > file.bytes else 'fewer'} bytes than the expected {file.bytes:,}"
 
 
-def _share(part: Part, file: RecipeFile) -> str:
-    unit, name = (1e6, "MB") if file.bytes >= 1e6 else (1e3, "kB")
-    return f"{len(part.content) / unit:.1f} of {file.bytes / unit:.1f} {name}"
+def _share(done: int, total: int) -> str:
+    unit, name = (1e6, "MB") if total >= 1e6 else (1e3, "kB")
+    return f"{done / unit:.1f} of {total / unit:.1f} {name}"
 
 
 def _reason(error: Exception) -> str:

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import PARTS, RECIPE, Inputs, Manifest, chunk_files, joined, names_beside, parse_manifest
-from gossip.data.download import Progress, download
+from gossip.data.download import Progress, download, progress_bar
 from gossip.data.finding import recognise, search
 from gossip.data.glyphs import GENERATOR, draw_glyphs
 from gossip.data.idx import parse_idx
@@ -155,7 +155,7 @@ def cache_of(recipe: Recipe) -> Path:
     """The folder for the recipe's files: in the cache, or in the temporary folder where that cannot be written."""
     folder = cache_folder() / recipe.name
     there = next(place for place in (folder, *folder.parents) if place.exists())
-    return folder if os.access(there, os.W_OK) else _spare_folder() / recipe.name
+    return folder if os.access(there, os.W_OK) else spare_folder() / recipe.name
 
 
 def cache_folder() -> Path:
@@ -219,7 +219,7 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
     if file.urls:
         goal = cache_folder() / recipe.name / file.name
         try:
-            with nullcontext(progress) if progress else _bar() as report:
+            with nullcontext(progress) if progress else progress_bar() as report:
                 content = download(file, goal.with_name(f".{goal.name}.part"), report)
             return content, _keep(content, recipe, file)
         except DataError as error:
@@ -235,11 +235,11 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
 
 def _folders(data_dir: str) -> list[Path]:
     given = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
-    spare = _spare_folder()
+    spare = spare_folder()
     return [*given, cache_folder(), *([spare] if spare.is_dir() else [])]
 
 
-def _spare_folder() -> Path:
+def spare_folder() -> Path:
     """The folder for downloads where the cache cannot be written.
 
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
@@ -281,7 +281,7 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
     Returns its path.
     """
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
-    path, spare = (folder / recipe.name / name for folder in (cache_folder(), _spare_folder()))
+    path, spare = (folder / recipe.name / name for folder in (cache_folder(), spare_folder()))
     try:
         write_atomically(path, content, durable=False)
         return path
@@ -289,7 +289,7 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
         why = f"{cache_folder()} cannot be written ({error.strerror})"
     try:
         write_atomically(spare, content, durable=False)
-        kept = f"so downloads are kept in {_spare_folder()}, until that is emptied"
+        kept = f"so downloads are kept in {spare_folder()}, until that is emptied"
     except OSError:
         kept = "so the next start downloads again"
     _say_once(f"{recipe.name}: {why}, {kept}; to keep them elsewhere: export GOSSIP_CACHE=FOLDER")
@@ -299,20 +299,6 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
 @cache
 def _say_once(text: str) -> None:
     print(text, file=sys.stderr)
-
-
-@contextmanager
-def _bar() -> Iterator[Progress]:
-    """A progress bar on standard error, removed when the download ends."""
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, TextColumn, TransferSpeedColumn
-    from rich.progress import Progress as Bar
-
-    columns = (TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TransferSpeedColumn())
-    console = Console(stderr=True)
-    with Bar(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task("", total=None)
-        yield lambda name, done, total: bar.update(task, description=name, completed=done, total=total)
 
 
 # -- Images that take long to make -------------------------------------------------------------------------

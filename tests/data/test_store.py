@@ -191,7 +191,7 @@ def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys
     [
         (CONTENT["train_images"] + bytes(1 << 20), "more bytes"),
         (CONTENT["train_images"][:-1], "fewer bytes"),
-        (bytes(len(CONTENT["train_images"])), "not the sha256 the recipe names: "),
+        (bytes(len(CONTENT["train_images"])), "but with another sha256: "),
         (None, "File not found"),
     ],
     ids=["long", "short", "other", "gone"],

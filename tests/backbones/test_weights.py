@@ -1,0 +1,371 @@
+"""Weights from folders, caches and a hub of our own on loopback."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import resource
+import shutil
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from tiny_backbone import MATRIX, TINY, WEIGHTS
+
+from gossip.backbones import hub, weights
+from gossip.backbones.catalog import BACKBONES
+from gossip.backbones.weights import WeightsError
+from gossip.data import download
+from gossip.errors import SpecError
+
+PINNED = f"/tests/tiny/resolve/{TINY.revision}/model.safetensors"
+MAIN = "/tests/tiny/resolve/main/model.safetensors"
+ALTERED = WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1])
+REPOSITORY = "models--tests--tiny"
+
+
+class Hub:
+    """Serves `files`, in which a text is a redirect. The connection breaks at the byte `cut_at` of a file."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes | str] = {PINNED: WEIGHTS}
+        self.cut_at: int | None = None
+        self.before_answer: Callable[[], object] = lambda: None
+        self.requests: list[tuple[str, int]] = []  # path and first byte
+        owner = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                first = int((self.headers["Range"] or "0").removeprefix("bytes=").removesuffix("-"))
+                owner.requests.append((self.path, first))
+                owner.before_answer()
+                file = owner.files.get(self.path)
+                if file is None:
+                    return self.send_error(404)
+                if isinstance(file, str):
+                    self.send_response(302)
+                    self.send_header("Location", file)
+                    return self.end_headers()
+                self.send_response(206 if first else 200)
+                self.send_header("Content-Length", str(len(file) - first))
+                self.send_header("Content-Range", f"bytes {first}-{len(file) - 1}/{len(file)}")
+                self.end_headers()
+                self.wfile.write(file[first : owner.cut_at])
+                return None
+
+            def log_message(self, *_: object) -> None:
+                pass
+
+        self.http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.http.server_port}"
+
+
+@pytest.fixture(autouse=True)
+def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
+    """A machine with empty caches, whose hub is ours."""
+    for name in [*os.environ]:
+        if name.startswith(("HF_", "TRANSFORMERS_", "XDG_")) or name in hub.CACHES or name.lower().endswith("_proxy"):
+            monkeypatch.delenv(name)
+    server = Hub()
+    monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    monkeypatch.setattr(hub, "WAIT", lambda seconds: None)
+    monkeypatch.setattr(weights, "_UNCOPIED", {})
+    monkeypatch.setitem(BACKBONES, TINY.name, TINY)
+    monkeypatch.chdir(tmp_path)
+    thread = threading.Thread(target=server.http.serve_forever, kwargs={"poll_interval": 0.002})
+    thread.start()
+    yield server
+    server.http.shutdown()
+    thread.join()
+    server.http.server_close()
+
+
+def put(path: Path | str, content: bytes = WEIGHTS) -> Path:
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_bytes(content)
+    return Path(path).absolute()
+
+
+def failure() -> WeightsError:
+    with pytest.raises(WeightsError) as caught:
+        weights.fetch(TINY)
+    assert "weights of tiny" in str(caught.value) and "recipe" not in str(caught.value)
+    assert caught.value.reason in str(caught.value)
+    return caught.value
+
+
+@contextmanager
+def files_of_at_most(size: int) -> Iterator[None]:
+    """Writes fail as they do at a quota, of which the free space says nothing. Python ignores SIGXFSZ."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+# -- Downloads ------------------------------------------------------------------------------------------------
+
+
+def test_weights_are_downloaded_once(
+    server: Hub, capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(download, "LINE_EVERY_S", 0.0)
+    assert not weights.is_here(TINY)
+    path = weights.fetch(TINY)
+    assert weights.is_here(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
+    assert server.requests == [(PINNED, 0)] and [*path.parent.iterdir()] == [path]
+    first, *_, last = capsys.readouterr().err.splitlines()
+    assert first.startswith("downloading the weights of tiny") and last == "tiny: 1.2 of 1.2 kB"
+
+
+def test_a_terminal_gets_a_bar_and_keeps_its_cursor(
+    capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ctrl-C ends the process without any cleanup."""
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    with download.progress_bar() as report:
+        report("tiny", 1_000_000, 2_000_000)
+        during = capsys.readouterr().err
+    assert during.rfind("\x1b[?25h") > during.rfind("\x1b[?25l")
+    assert "1.0/2.0 MB" in during + capsys.readouterr().err
+
+
+def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
+    assert (len(WEIGHTS) - MATRIX.nbytes) % 4, "this file would be aligned anyway"
+    matrix = weights.tensors(TINY)["matrix"]
+    assert np.array_equal(matrix, MATRIX) and matrix.flags.aligned and not matrix.flags.writeable
+
+
+def test_a_broken_download_is_resumed_through_a_redirect(server: Hub) -> None:
+    server.files, server.cut_at = {PINNED: "/cdn", "/cdn": WEIGHTS}, 500
+    error = failure()
+    assert "broke off" in error.reason and "0.5 of 1.2 kB have arrived" in str(error) and not error.is_offline
+    server.cut_at, server.requests = None, []
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
+    assert server.requests == [(PINNED, 500), ("/cdn", 500)]
+
+
+def test_ctrl_c_loses_nothing(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(hub, "WAIT", interrupt)
+    server.cut_at = 700
+    with pytest.raises(KeyboardInterrupt):
+        weights.fetch(TINY)
+    server.cut_at = None
+    assert not weights.is_here(TINY) and weights.fetch(TINY).read_bytes() == WEIGHTS
+    assert server.requests == [(PINNED, 0), (PINNED, 700)]
+
+
+@pytest.mark.parametrize("path", [PINNED, MAIN])
+@pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:-9], WEIGHTS + b"more"], ids=["altered", "short", "long"])
+def test_another_file_is_refused_and_not_kept(server: Hub, path: str, content: bytes) -> None:
+    server.files = {path: content}
+    error = failure()
+    assert "truncated or altered" in error.reason and not error.is_offline
+    assert not [*weights.cache_file(TINY).parent.iterdir()]
+
+
+def test_a_mirror_may_have_only_the_main_branch(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/mirror")
+    server.files = {f"/mirror{MAIN}": WEIGHTS}
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize(("files", "words"), [({}, "404"), ({PINNED: b"<html>", MAIN: b"<html>"}, "log in")])
+def test_a_hub_without_the_file_counts_as_offline(server: Hub, files: dict, words: str) -> None:
+    server.files = files
+    error = failure()
+    assert error.is_offline and words in str(error)
+
+
+def test_a_proxy_is_used(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Our server is the proxy, so the hub's name is never looked up."""
+    monkeypatch.setenv("HF_ENDPOINT", "http://hub.invalid")
+    monkeypatch.setenv("http_proxy", server.url)
+    assert "went through the proxy 127.0.0.1" in str(failure())
+    server.files = {f"http://hub.invalid{PINNED}": WEIGHTS}
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_without_a_network_the_error_is_quick_and_its_advice_works(
+    is_silent: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    """A port that refuses, and one that never answers."""
+    monkeypatch.setattr(hub, "ANSWER_TIMEOUT_S", 0.05)
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        if is_silent:
+            port.listen()
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{port.getsockname()[1]}")
+        began = time.monotonic()
+        error = failure()
+        assert time.monotonic() - began < download.NETWORK_TIMEOUT_S / 2
+        assert (error.reason, error.is_offline) == ("127.0.0.1 cannot be reached", True)
+        assert not capsys.readouterr().err
+        copy = put(Path(str(error).partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
+        assert weights.is_here(TINY) and weights.fetch(TINY) == copy
+
+
+@pytest.mark.parametrize("name", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
+def test_the_hub_can_be_switched_off(server: Hub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for value in ("1", "on", "Yes", "TRUE"):
+        monkeypatch.setenv(name, value)
+        error = failure()
+        assert (error.reason, error.is_offline) == (f"{name} is set", True) and not server.requests
+    monkeypatch.setenv(name, "0")
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize("text", ["127.0.0.1", "http://", "http://127.0.0.1:99999", "http://me:secret@127.0.0.1"])
+def test_a_malformed_endpoint_is_named(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_ENDPOINT", text)
+    error = failure()
+    assert error.reason == "HF_ENDPOINT is malformed" and "secret" not in str(error) and not error.is_offline
+
+
+def test_several_at_once_download_once(server: Hub) -> None:
+    """Threads stand in for processes: flock excludes every other open file."""
+    server.before_answer = lambda: time.sleep(0.05)
+    with ThreadPoolExecutor(3) as pool:
+        assert set(pool.map(weights.fetch, [TINY] * 3)) == {weights.cache_file(TINY)}
+    assert server.requests == [(PINNED, 0)]
+
+
+# -- Caches ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:100]], ids=["altered", "short"])
+def test_a_damaged_file_in_the_cache_is_named_or_replaced(
+    content: bytes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    path = put(weights.cache_file(TINY), content)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert f"{path} are damaged" in str(failure())
+    monkeypatch.delenv("HF_HUB_OFFLINE")
+    assert weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
+    assert f"{path} is damaged" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [
+        ("UNRELATED", f".cache/huggingface/hub/{REPOSITORY}/blobs/{TINY.sha256}"),
+        ("HF_HUB_CACHE", f"mine/{REPOSITORY}/snapshots/other/model.safetensors"),
+        ("HUGGINGFACE_HUB_CACHE", f"mine/{REPOSITORY}/blobs/{TINY.sha256}"),
+        ("TRANSFORMERS_CACHE", f"mine/{REPOSITORY}/blobs/{TINY.sha256}"),
+        ("HF_HOME", f"mine/hub/{REPOSITORY}/blobs/{TINY.sha256}"),
+        ("XDG_CACHE_HOME", f"mine/huggingface/hub/{REPOSITORY}/blobs/{TINY.sha256}"),
+    ],
+    ids=lambda text: text.partition("/")[0],
+)
+def test_a_hugging_face_cache_is_used(server: Hub, name: str, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(name, "~/mine")
+    path = put(file)
+    put(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED)
+    assert weights.is_here(TINY) and weights.fetch(TINY) == path and not server.requests
+
+
+def test_a_cache_that_cannot_be_written_gives_way_to_the_temporary_folder(
+    server: Hub, tmp_path: Path, capsys: pytest.CaptureFixture
+) -> None:
+    put("cache", b"a file, because root can write to any folder")
+    assert weights.fetch(TINY).is_relative_to(tmp_path / "tmp") and "GOSSIP_CACHE" in capsys.readouterr().err
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS and len(server.requests) == 1
+
+
+def test_a_full_disk_is_noticed_before_the_download(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=10**9, free=100))
+    error = failure()
+    assert "No space left" in error.reason and not error.is_offline and not server.requests
+
+
+def test_a_disk_that_becomes_full_keeps_what_has_arrived(server: Hub, capsys: pytest.CaptureFixture) -> None:
+    with files_of_at_most(600):
+        error = failure()
+    assert "cannot be written" in error.reason and not error.is_offline
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS and server.requests[-1] == (PINNED, 600)
+
+
+# -- Names and folders ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("copy/model.safetensors", "~/copy"),
+        ("copy/renamed.safetensors", "copy/"),
+        ("download (1)", "download (1)"),
+        (f"hub/{REPOSITORY}/snapshots/abc/model.safetensors", f"hub/{REPOSITORY}"),
+        (f"hub/{REPOSITORY}/snapshots/abc/model.safetensors", "hub"),
+        ("tiny/model.safetensors", "tiny"),
+    ],
+)
+def test_a_local_copy_is_found_by_name_afterwards(server: Hub, file: str, text: str) -> None:
+    path = put(file)
+    assert weights.named(text) == TINY
+    path.unlink()
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS and not server.requests
+
+
+def test_a_local_copy_works_on_a_full_disk(server: Hub) -> None:
+    path = put("copy/model.safetensors")
+    with files_of_at_most(0):
+        backbone = weights.named("copy")
+    assert backbone == TINY and weights.fetch(TINY) == path and not server.requests
+
+
+def test_a_name_wins_over_an_unrelated_folder() -> None:
+    put("tiny/model.safetensors", b"the result of a run")
+    put("none/model.safetensors")
+    assert weights.named("tiny") == weights.named("Tests/Tiny") == TINY and weights.named("None") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "words"),
+    [
+        ("model.safetensors", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("model.safetensors", ALTERED, "another checksum"),
+        ("model.safetensors", WEIGHTS[:100], r"\(100 bytes\) is incomplete"),
+        ("pytorch_model.bin", b"", "no weights found"),
+    ],
+    ids=["pointer", "altered", "short", "none"],
+)
+def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, words: str) -> None:
+    put(f"copy/{name}", content)
+    with pytest.raises(SpecError, match=words):
+        weights.named("copy")
+
+
+@pytest.mark.parametrize(
+    "text", ["", "nowhere", "~nobody-at-all/x", "a\0b", "x" * 5000], ids=lambda text: repr(text[:9])
+)
+def test_what_is_neither_a_name_nor_a_folder(text: str) -> None:
+    put("model.safetensors")
+    with pytest.raises(SpecError, match="no such backbone or folder"):
+        weights.named(text)
+
+
+def test_a_huge_file_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    os.truncate(put("copy/model.safetensors"), 1 << 28)
+    monkeypatch.delattr(hashlib, "sha256")
+    monkeypatch.delattr(Path, "read_bytes")
+    with pytest.raises(SpecError, match="268,435,456 bytes"):
+        weights.named("copy")
