@@ -7,6 +7,7 @@ were started, and goes on to whoever called. What is wrong is a GossipError, one
 from __future__ import annotations
 
 import math
+import sys
 import time as clock
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -35,6 +36,7 @@ from gossip.sim.bad_members import bad_members
 from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import Plan, Simulation
 from gossip.spec import Experiment, from_table, is_known, load
+from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
 from gossip.ui.listener import Listener, MemberListener, OnProgress, Progress, SimulationListener
@@ -161,6 +163,7 @@ def train(
     finished.
     """
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
+    wanted = with_features(wanted, lambda text: print(text, file=sys.stderr))
     run_dir = Path(folder) if folder is not None else None
     listener = Listener(wanted.name, on_progress)
     launcher = Launcher(wanted, nodes=_count(nodes), run_dir=run_dir, console=listener)
@@ -246,6 +249,7 @@ def simulate(
     """
     conditions = _conditions(preset, figures)
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
+    wanted = with_features(wanted, lambda text: print(text, file=sys.stderr))
     plan = Plan(
         nodes=_count(nodes),
         seed=seed,

@@ -22,6 +22,7 @@ from gossip.commands import (
     deploy,
     directory,
     doctor,
+    experiments,
     export,
     identity,
     log,
@@ -183,7 +184,7 @@ def node(
     """
     from gossip.data.sources.opening import is_own_data
     from gossip.errors import SpecError
-    from gossip.spec import is_known, load
+    from gossip.spec import is_known
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import FollowedConsole
 
@@ -205,7 +206,9 @@ def node(
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     if backbone and not spec:
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
-    experiment = load(spec, {"model.backbone": backbone} if backbone else {}) if spec and not brought else None
+    experiment = experiments.read(spec, backbone) if spec and not brought else None
+    if experiment and experiment.lacks_features and not ticket:  # a node that joins gets them from the members
+        experiment, data_dir = experiments.ready(experiment.on_this_machine(data_dir=data_dir)), ""
     if detach:
         context = click.get_current_context()
         background.start(background.words_of(context), ticket, as_json)
@@ -308,15 +311,15 @@ def train(
     """
     from gossip.data.sources.opening import is_own_data
     from gossip.deploy.local import Launcher
-    from gossip.spec import is_known, load
+    from gossip.spec import is_known
 
     if not is_known(spec) and is_own_data(spec):
         experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone)
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
     else:
-        experiment = load(spec, changes | ({"model.backbone": backbone} if backbone else {}))
-    experiment = experiment.on_this_machine(data_dir=data_dir, upload=upload)
+        experiment = experiments.read(spec, backbone, changes)
+    experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir, upload=upload))
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
     result = launcher.run(alone_steps=alone_steps)
     _print_json(result, as_json)

@@ -256,7 +256,7 @@ def suggest_experiment(
     from gossip.models.portable import read
     from gossip.runs.trained_model import model_file
     from gossip.spec import from_table
-    from gossip.spec.experiment import name_of
+    from gossip.spec.experiment import name_of, with_suggested_head
     from gossip.spec.own_data import as_file, is_prepared, like, suggested
 
     model = model_file(init) if init else None
@@ -271,6 +271,7 @@ def suggest_experiment(
         click.echo(line)
     name = name_of(source.expanduser().resolve())
     table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")
+    table = with_suggested_head(table, changes, str(path)) or table
     text = as_file(table, f"Made for {source}. Change what you like, and train it with: gossip train {path}")
     click.echo(text)
     if not path.exists():

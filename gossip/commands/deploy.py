@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands import own
+from gossip.commands import data, experiments, own
 from gossip.commands.owner import as_json, key_file, tell_swarm
 from gossip.commands.renting import give_back, look_for_rented, print_orders, rent_missing
 from gossip.errors import GossipError, SpecError
@@ -86,6 +86,7 @@ def deploy() -> None:
 @click.option("--system-site-packages", is_flag=True, help="Use the dependencies that the hosts' Python already has.")
 @click.option("--python", default="python3", show_default=True, help="Python to use on the hosts.")
 @click.option("--data-dir", default="", metavar="DIR", help="Folder on the hosts that holds the data files.")
+@data.backbone
 @own.classes
 @own.time
 @click.option("--yes", "-y", is_flag=True, help="Rent machines without asking.")
@@ -99,6 +100,7 @@ def up(
     system_site_packages: bool,
     python: str,
     data_dir: str,
+    backbone: str,
     classes: str,
     time: str,
     yes: bool,
@@ -108,6 +110,8 @@ def up(
 
     With DATA, a folder of pictures or a table on this machine, each host trains on data of its own: the folder that
     data=FOLDER names in its line of the hostfile. DATA itself only shows what they are like, and is not copied.
+
+    With a SPEC that has a backbone, the features are computed on this machine and copied to the hosts.
 
     If the hostfile lists machines to rent, they are rented first, after a question.
 
@@ -119,18 +123,18 @@ def up(
     from gossip.data.sources.opening import is_own_data
     from gossip.deploy.ssh.deployment import Options, StateFolder
     from gossip.deploy.ssh.hostfile import read_hostfile
-    from gossip.spec import is_known, load
+    from gossip.spec import is_known
     from gossip.spec.sections import NodeSpec
 
     if not is_known(spec) and is_own_data(spec):
-        experiment = own.begin(spec, classes, time, "")
+        experiment = own.begin(spec, classes, time, "", backbone)
         experiment = replace(
             experiment, node=NodeSpec()
         )  # where the data are on this machine is no matter of the hosts
     elif classes or time:
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
     else:
-        experiment = load(spec)
+        experiment = experiments.read(spec, backbone)
     state = StateFolder(_states(), name or experiment.name[:32])
     options = Options(
         python=python,
@@ -140,6 +144,8 @@ def up(
         ssh_options=ssh_options,
     )
     hosts = read_hostfile(hostfile)
+    if not dry_run or state.exists():  # a deployment's experiment is compared with this one
+        experiment = experiments.ready(experiment)
     with state.alone():
         if dry_run:
             print_orders(state, state.planned(state.owned(experiment), options, hosts))
@@ -403,8 +409,9 @@ def down(name: str, purge: bool) -> None:
 @click.argument("system", type=click.Choice(["slurm", "pbs"], case_sensitive=False))
 @click.argument("spec", type=click.Path(path_type=Path))
 @click.argument("words", nargs=-1, metavar="[count=N hours=N ...]")
+@data.backbone
 @click.option("--data-dir", default="", metavar="DIR", help="Folder on the cluster that holds the data files.")
-def script(system: str, spec: Path, words: tuple[str, ...], data_dir: str) -> None:
+def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_dir: str) -> None:
     """Print a Slurm or PBS job script that trains a swarm.
 
     The options are those of a line in a hostfile, such as count=16 partition=cpu cpus=4 hours=4. python= names a Python
@@ -412,10 +419,14 @@ def script(system: str, spec: Path, words: tuple[str, ...], data_dir: str) -> No
 
     Example: gossip deploy script slurm mnist-mlp count=8 hours=4 > job.sh; sbatch job.sh
     """
+    from gossip.deploy.ssh.features import features_here
     from gossip.deploy.ssh.remote.job_script import job_script
-    from gossip.spec import load
 
-    swarm = _new_swarm(system, load(spec), words, data_dir)
+    experiment = experiments.ready(experiments.read(spec, backbone))
+    swarm = _new_swarm(system, experiment, words, data_dir)
+    if folder := features_here(experiment):
+        where = data_dir or "the cluster, and name the copy with --data-dir"
+        click.echo(f"the jobs need the features in {folder}; unless they see that folder, copy it to {where}", err=True)
     click.echo(job_script(swarm.told(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
 
 

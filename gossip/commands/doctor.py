@@ -9,6 +9,8 @@ from pathlib import Path
 
 import click
 
+from gossip.commands import data, experiments
+
 # Verdict -> mark and colour.
 MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"), "unknown": ("-", "bright_black")}
 
@@ -33,8 +35,9 @@ MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"
     metavar="HOST:PORT",
     help="Where others should reach this node, if it differs from --listen.",
 )
+@data.backbone
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
-def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, as_json: bool) -> None:
+def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, backbone: str, as_json: bool) -> None:
     """Check whether this machine can run a node.
 
     Checks the machine and its network for a node of SPEC or of the ticket's swarm, and prints how to fix each problem.
@@ -48,9 +51,10 @@ def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, as_json:
     from gossip.net.network_check import check_network
     from gossip.net.tickets import parse_ticket
     from gossip.observe import strict_json
-    from gossip.spec import load
 
-    experiment = load(spec) if spec else None
+    if backbone and not spec:
+        raise click.UsageError("--backbone goes with SPEC")
+    experiment = experiments.read(spec, backbone) if spec else None
     invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket) if ticket else None
     options = NodeOptions(listen=listen, advertise=advertise)
     checkup = check_network(machine_of(options, experiment, joins=invitation is not None), invitation)

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from gossip.commands import data, experiments
 from gossip.commands.options import sample, warm_up
 
 LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal for a bar
@@ -17,6 +18,7 @@ LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal 
 
 @click.command(name="lr-find")
 @click.argument("spec", type=click.Path(path_type=Path))
+@data.backbone
 @sample
 @click.option(
     "--from",
@@ -46,6 +48,7 @@ LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal 
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 def lr_find(
     spec: Path,
+    backbone: str,
     changes: dict[str, Any],
     lowest: float,
     highest: float,
@@ -65,14 +68,14 @@ def lr_find(
     from gossip.data.store import load_dataset
     from gossip.errors import GossipError
     from gossip.observe import strict_json, write_atomically
-    from gossip.spec import load
     from gossip.training.building import all_of_the_sample, lone_trainer
     from gossip.training.range_test import growing_rates, range_test, suggest
     from gossip.ui.learning_rate_plot import rate_picture
 
     changes = {**changes, "train.learning_rate": highest}  # the file may have none yet
-    experiment = load(spec, changes).on_this_machine(data_dir=data_dir)
+    experiment = experiments.read(spec, backbone, changes).on_this_machine(data_dir=data_dir)
     rates = growing_rates(lowest, highest, steps)
+    experiment = experiments.ready(experiment)
     picture = picture or Path("runs") / f"{experiment.name}-lr-find.svg"
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     indices = all_of_the_sample(experiment, dataset)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from pathlib import Path
 from typing import Any
 
 import click
 from click.core import ParameterSource
+
+from gossip.commands import data, experiments
 
 
 class Milliseconds(click.FloatRange):
@@ -18,8 +22,9 @@ class Milliseconds(click.FloatRange):
 
 
 @click.command()
-@click.argument("spec", type=click.Path(path_type=Path))
+@click.argument("spec", metavar="SPEC|DATA", type=click.Path(path_type=Path))
 @click.option("--nodes", default=4, show_default=True, type=click.IntRange(1, 100_000), help="Number of nodes.")
+@data.backbone
 @click.option("--data-dir", default="", help="Folder that holds the data files.")
 @click.option(
     "--upload", default="", metavar="RATE", help='Upload limit per node, such as "1 mbit/s".  [default: none]'
@@ -57,6 +62,7 @@ def plan(
     context: click.Context,
     spec: Path,
     nodes: int,
+    backbone: str,
     data_dir: str,
     upload: str,
     round_trip_ms: float,
@@ -69,7 +75,7 @@ def plan(
 
     Measures real steps and exchanges of SPEC on this machine for a few seconds; nothing else should run here meanwhile.
     The estimate is for --nodes machines like this one. With --measured, time and traffic are those of the machines in
-    that file.
+    that file. DATA is your own data: it is prepared as by `gossip train`, which then finds it ready.
 
     With IID data it also says how much sooner the nodes reach the accuracy that one node has after train.samples, how
     many samples they need for that, and when another machine stops paying.
@@ -81,7 +87,6 @@ def plan(
     from gossip.deploy.planning.forecast import lines_with_machines, on_machines
     from gossip.deploy.planning.measured import read_measured
     from gossip.observe import strict_json
-    from gossip.spec import load
 
     swarm = None
     if measured is not None:
@@ -90,7 +95,11 @@ def plan(
                 raise click.UsageError(f"{option} and --measured: the measured file already sets this; leave one out")
         swarm = read_measured(measured)
         nodes = swarm.nodes
-    experiment = load(spec).on_this_machine(data_dir=data_dir, upload=upload)
+    with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
+        experiment = experiments.read_or_suggest(spec, backbone, nodes)
+    experiment = experiment.on_this_machine(data_dir=data_dir, upload=upload)
+    if experiment.note:
+        click.echo(experiment.note, err=True)
     found = forecast(
         experiment,
         nodes=nodes,

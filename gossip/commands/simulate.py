@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from gossip.commands import data, experiments
+
 if TYPE_CHECKING:
     from gossip.sim.bad_members import BadMembers
     from gossip.sim.conditions import Conditions, Partition
@@ -100,7 +102,7 @@ def _partition(text: str) -> Partition:
 
 
 @click.command()
-@click.argument("spec", required=False, type=click.Path(path_type=Path))
+@click.argument("spec", required=False, metavar="[SPEC|DATA]", type=click.Path(path_type=Path))
 @click.option("--nodes", default=10, show_default=True, type=click.IntRange(1, 100_000), help="Number of nodes.")
 @click.option(
     "--seed",
@@ -197,6 +199,7 @@ def _partition(text: str) -> Partition:
         "ipm, dissensus, backdoor or donor. Accuracies are those of the other nodes."
     ),
 )
+@data.backbone
 @click.option("--data-dir", default="", help="Folder that holds the data files.")
 @click.option("--run-dir", type=click.Path(path_type=Path), help="Folder for the run.  [default: runs/NAME]")
 @click.option(
@@ -216,6 +219,7 @@ def simulate(
     workload: str,
     together: bool,
     bad: BadMembers | None,
+    backbone: str,
     data_dir: str,
     run_dir: Path | None,
     trials: int | None,
@@ -224,7 +228,8 @@ def simulate(
 ) -> None:
     """Simulate a swarm in virtual time.
 
-    Trains SPEC on --nodes simulated machines. They run the code of real nodes, and really train.
+    Trains SPEC on --nodes simulated machines. They run the code of real nodes, and really train. DATA is your own data,
+    as for `gossip train`.
 
     --preset sets the speeds, network and failures of the machines. The other options override single values of it.
 
@@ -254,11 +259,12 @@ def simulate(
     from gossip.observe import strict_json
     from gossip.sim.conditions import PRESETS
     from gossip.sim.simulation import Plan, Simulation
-    from gossip.spec import load
     from gossip.ui.simulation_console import SimulationConsole
     from gossip.ui.summary import print_summary
 
-    experiment = load(spec).on_this_machine(data_dir=data_dir)
+    experiment = experiments.ready(
+        experiments.read_or_suggest(spec, backbone, nodes).on_this_machine(data_dir=data_dir)
+    )
     console = SimulationConsole(f"{experiment.name}: {nodes} simulated nodes")
     plan = Plan(
         nodes=nodes,

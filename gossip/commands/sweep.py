@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.commands import data, experiments
 from gossip.commands.options import part, warm_up
 from gossip.util.limits import available_cores
 
@@ -95,10 +96,18 @@ def _jobs(context: click.Context, option: click.Parameter, text: str) -> int:
     type=click.Path(path_type=Path, file_okay=False),
     help="Folder for the trials.  [default: runs/NAME-sweep]",
 )
+@data.backbone
 @click.option("--data-dir", default="", help="Folder that holds the data files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 def run(
-    spec: Path, grid_words: tuple[str, ...], jobs: int, folder: Path | None, data_dir: str, as_json: bool, **given: Any
+    spec: Path,
+    grid_words: tuple[str, ...],
+    jobs: int,
+    folder: Path | None,
+    backbone: str,
+    data_dir: str,
+    as_json: bool,
+    **given: Any,
 ) -> None:
     """Train with each combination of settings.
 
@@ -126,9 +135,13 @@ def run(
 
     if given["sample"] is not None:
         given["sample"] = part(given["sample"])
-    request = read_sweep(spec, grid_words, {key: value for key, value in given.items() if value is not None})
-    base, experiment = request.base, request.base.shared().on_this_machine(data_dir=data_dir)
-    load_dataset(experiment.recipe, experiment.node.data_dir)
+    request = read_sweep(spec, grid_words, {key: value for key, value in given.items() if value is not None}, backbone)
+    if request.note:
+        click.echo(request.note, err=True)
+    base = request.base.with_features(lambda found: experiments.ready(found.on_this_machine(data_dir=data_dir)))
+    experiment = base.shared().on_this_machine(data_dir=data_dir)
+    data_dir = experiment.node.data_dir if base is request.base else ""  # features are in the cache
+    load_dataset(experiment.recipe, data_dir)
     sweep_folder = open_folder(folder or Path("runs") / f"{experiment.name}-sweep", base)
     try:
         if not request.stop_early:  # trials that an earlier command stopped early are trained to their end
@@ -137,7 +150,7 @@ def run(
             }
         rows = sweep_folder.keep(request.points)
         trials = trials_of(rows, request.seed, request.seeds)
-        shared = {"base": base.to_json(), "data_dir": experiment.node.data_dir}
+        shared = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
             pool = Pool(shared, min(jobs, len(trials)), sweep_folder.path)
             active = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)

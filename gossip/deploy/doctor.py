@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 import zmq
 
+from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
 from gossip.net.tcp import missing_guards, source_address
@@ -29,6 +30,7 @@ from gossip.util.limits import available_cores, available_memory
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
 BARE_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
+BACKBONE_COPIES = 3  # memory of a backbone at work, in units of its weights: the file, their layout, activations
 # Less than the first is a warning, less than the second an error.
 FILES_MIN, FILES_BAD = 1024, 256  # open files
 DISK_MIN, DISK_BAD = 2e9, 3e8  # free bytes
@@ -47,6 +49,10 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
     yield _disk_speed(run_parent)
     yield _kernel_cache()
     yield _data(experiment)
+    if experiment is not None and (
+        experiment.lacks_features or (experiment.recipe.is_own and experiment.model.backbone)
+    ):
+        yield _backbone(experiment)
     yield _open_files()
     yield _clock()
     yield _ipv6()
@@ -113,8 +119,34 @@ def memory_needed(experiment: Experiment | None) -> float:
 
     recipe = experiment.recipe
     data = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)
+    if backbone := backbone_to_run(experiment):
+        data += BACKBONE_COPIES * backbone.bytes
+    if experiment.lacks_features:
+        data += experiment.recipe_trained_on.pixel_bytes
+        experiment = experiment.on_features(experiment.recipe_trained_on, "")
     each = 36.2 if experiment.train.optimizer == "adamw" else 28.2  # AdamW: one more vector, and its checkpoint copy
     return BARE_BYTES + data + each * model_of(experiment).dim
+
+
+def backbone_to_run(experiment: Experiment) -> Backbone | None:
+    """The backbone that a node of this experiment runs itself; None where it gets features, or has no backbone."""
+    return BACKBONES.get(experiment.model.backbone) if experiment.lacks_features or experiment.recipe.is_own else None
+
+
+def _backbone(experiment: Experiment) -> Finding:
+    from gossip.backbones.weights import is_here
+
+    backbone = backbone_to_run(experiment)
+    if backbone is None or backbone.sha256 != experiment.model.backbone_sha256:
+        return Finding("backbone", BAD, f"this version of gossip lacks {experiment.model.backbone}", "upgrade gossip")
+    if is_here(backbone):
+        return Finding("backbone", OK, f"the weights of {backbone.name} are here")
+    return Finding(
+        "backbone",
+        WARN,
+        f"the weights of {backbone.name} are not here: {backbone.bytes / 1e6:.0f} MB are fetched when the node starts",
+        "gossip node --backbone FOLDER, where you have them already",
+    )
 
 
 def _disk(parent: Path) -> Finding:

@@ -374,6 +374,7 @@ def _experiment_of(run: RunFolder, from_file: Experiment | None) -> Experiment:
     """The run's experiment. Its [node] section is that of the file given, or else of the run's own spec.toml."""
     own = run.experiment()
     found = from_file.as_begun(run.path / "spec.toml") if from_file else spec.load(run.path / "spec.toml")
+    found = found.with_features_of(own)
     if found.owner in ("", own.owner):
         found = found.owned_by(own.owner)
     if found.hash != own.hash:

@@ -173,7 +173,7 @@ def enter(
     within_s: how long to dial the ticket's members. Raises NetworkError, SpecError.
     """
     if ticket is not None:
-        welcome = join_swarm(transport, ticket, within_s, spec=experiment.canonical() if experiment else b"")
+        welcome = _join(transport, ticket, within_s, experiment)
         experiment = _swarm_experiment(experiment, welcome)
         return Entry(experiment=experiment, swarm_key=welcome.swarm_key, swarm_id=ticket.swarm_id, seeds=ticket.seeds)
     if experiment is None:
@@ -308,6 +308,16 @@ def listen(transport: ZmqTransport, endpoint: str, *, was_here: bool) -> None:
         transport.listen(f"{endpoint.rpartition(':')[0]}:0")
 
 
+def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, ours: Experiment | None) -> Welcome:
+    """Join with the experiment that we brought. One that lacks features has no hash yet, and is compared afterwards."""
+    try:
+        return join_swarm(transport, ticket, within_s, ours.canonical() if ours and not ours.lacks_features else b"")
+    except NetworkError as error:
+        if ours is not None and "BAD_SPEC" in str(error) and (ours.model.backbone or "backbone" in str(error)):
+            raise NetworkError(f"{error}; your experiment's backbone is {ours.model.backbone or 'none'}") from error
+        raise
+
+
 def _swarm_experiment(from_file: Experiment | None, welcome: Welcome) -> Experiment:
     """The swarm's experiment, with the [node] section of the file we brought. Raises NetworkError, SpecError."""
     if from_file is not None and not welcome.spec:
@@ -315,8 +325,13 @@ def _swarm_experiment(from_file: Experiment | None, welcome: Welcome) -> Experim
     swarms = spec.from_canonical(welcome.spec)
     if from_file is None:
         return swarms
-    owned = from_file.owned_by(swarms.owner)
-    if owned.hash != swarms.hash or from_file.owner:
+    if from_file.model.backbone != swarms.model.backbone:
+        raise NetworkError(
+            f"could not join: BAD_SPEC, the swarm's backbone is {swarms.model.backbone or 'none'}, and your "
+            f"experiment's is {from_file.model.backbone or 'none'}; join without a spec to take the swarm's"
+        )
+    owned = from_file.with_features_of(swarms).owned_by(swarms.owner)
+    if owned.hash != swarms.hash or from_file.owner not in ("", swarms.owner):
         raise NetworkError(
             f"could not join: BAD_SPEC, the swarm sent experiment {swarms.hash.hex()} and not the one we brought; "
             "join without a spec to take it"

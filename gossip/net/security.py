@@ -279,15 +279,18 @@ class HelloVerifier:
         spec_hash: bytes,
         wall_clock: Callable[[], float],
         file_hash: bytes = NO_SPEC,
+        backbone: str = "",
     ) -> None:
         """file_hash: of the swarm's spec without its owner, as an experiment file has it.
 
-        A peer that joins with such a file is admitted, and gets the spec with the owner.
+        A peer that joins with such a file is admitted, and gets the spec with the owner. backbone: the spec's, which
+        a peer with another spec is told.
         """
         self._keys = keys
         self._own = own_public_key
         self._spec_hash = spec_hash
         self._file_hash = file_hash
+        self._of_backbone = f", whose backbone is {backbone}" if backbone else ""
         self._wall_clock = wall_clock
 
     def verify(self, frame: bytes, peer: bytes) -> Admitted | HelloRefusal:
@@ -308,7 +311,7 @@ class HelloVerifier:
         if hello.spec_hash not in (NO_SPEC, self._spec_hash, self._file_hash):
             return HelloRefusal(
                 "BAD_SPEC",
-                f"experiment {hello.spec_hash.hex()} is not this swarm's {self._spec_hash.hex()}; "
+                f"experiment {hello.spec_hash.hex()} is not this swarm's {self._spec_hash.hex()}{self._of_backbone}; "
                 "join without a spec and the swarm sends its own",
             )
         return Admitted(peer, hello.address, hello.spec_hash != self._spec_hash, swarm_key)

@@ -52,6 +52,7 @@ from gossip.protocol.interface.wire_events import (
 )
 from gossip.spec import without_owner
 from gossip.spec.addresses import NONE, joined, typed_addresses
+from gossip.spec.experiment import backbone_in
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
 TRIALS_MAX = 8  # tests of other members' addresses at the same time
@@ -380,5 +381,12 @@ class ZmqTransport:
     def _admit(self) -> None:
         if self._listener is not None and self._keys_of_swarm is not None:
             file_hash = spec_hash(without_owner(self._spec))
-            verifier = HelloVerifier(self._keys_of_swarm, self.key, spec_hash(self._spec), self._wall_clock, file_hash)
+            verifier = HelloVerifier(
+                self._keys_of_swarm,
+                self.key,
+                spec_hash(self._spec),
+                self._wall_clock,
+                file_hash,
+                backbone_in(self._spec),
+            )
             self._listener.admit(verifier, self._spec)

@@ -1,26 +1,45 @@
 """Checks the keys backbone and backbone_sha256 of [model] against an experiment's recipe, and fills them in.
 
-Where the recipe describes features, it decides both. The catalog is not consulted then, so a node can train on the
-features of a backbone that its version does not have.
+Where the recipe describes features, it decides both, so a node can train on the features of a backbone that its version
+does not have. Where it describes pixels, the catalog decides, and `features.py` computes the features before a run.
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
 import msgspec
 
-from gossip.backbones.catalog import NONE
+from gossip.backbones.catalog import NONE, Backbone, find_backbone
 from gossip.data.recipes import Recipe
-from gossip.errors import SpecError
+from gossip.errors import GossipError, SpecError
+from gossip.models.presets import PRESETS
 from gossip.spec.sections import ModelSpec, TrainSpec
 
+IMAGE_LAYERS = ("conv", "maxpool", "avgpool")
+ENDS = ("time", "target_accuracy", "plateau", "early_stop_after")  # keys of [train] that hold for any model
 
-def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec) -> ModelSpec:
-    """The section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key."""
-    name, sha256 = _of_features(recipe, model) if recipe.backbone else _for_pixels(model)
+
+def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, beside: Path | None) -> ModelSpec:
+    """The section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
+
+    beside: the folder to which a folder of weights is relative; None where the section came from a peer.
+    """
+    name, sha256 = _of_features(recipe, model, beside) if recipe.backbone else _for_pixels(recipe, model, beside)
     if name and model.torch:
         raise SpecError(
             f"model.backbone = {name!r}: expected layers after it, not a PyTorch model; make the pretrained network a "
             "part of your module"
+        )
+    if name and (layer := image_layer_of(model)):
+        key = f"model.preset = {model.preset!r}" if model.preset else f"model.layers = {list(model.layers)}"
+        raise SpecError(
+            f'{key}: "{layer}" reads an image, but the backbone {name} gives a row of features; expected dense layers, '
+            'such as layers = ["dense classes"]'
         )
     if name and train.augment:
         raise SpecError(
@@ -30,9 +49,48 @@ def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec) -> Mode
     return msgspec.structs.replace(model, backbone=name, backbone_sha256=sha256)
 
 
-def _of_features(recipe: Recipe, model: ModelSpec) -> tuple[str, str]:
+def image_layer_of(model: ModelSpec) -> str:
+    """The first of its layers that needs an image; "" for none."""
+    texts: Sequence[str] = PRESETS.get(model.preset, model.layers)
+    return next((text for text in texts if text.strip().startswith(IMAGE_LAYERS)), "")
+
+
+def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -> Recipe:
+    """What the recipe of a data set's features will be, but for its name and its manifest.
+
+    train_samples: how many are sampled. The held-out images are then sampled too: the same share of them, but no fewer
+    than 1,000 or than are trained on. They would otherwise take most of the time.
+    """
+    from gossip.spec.head import NORMALISATION
+
+    share = round(pixels.test_samples * train_samples / pixels.train_samples)
+    held_out = min(pixels.test_samples, max(share, min(1000, train_samples), len(pixels.classes)))
+    return Recipe(
+        name=pixels.name,
+        format="float-own",  # the format of features that needs no files
+        shape=(1, backbone.features, 1),
+        classes=pixels.classes,
+        mean=NORMALISATION[0],
+        std=NORMALISATION[1],
+        train_samples=train_samples,
+        test_samples=held_out,
+        backbone=backbone.name,
+        backbone_sha256=backbone.sha256,
+    )
+
+
+def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str, Any]:
+    """An experiment's values with the suggested head, in place of its model of pixels and how that is trained."""
+    from gossip.spec.head import suggested_head
+
+    head = suggested_head(features, shards)
+    head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in ENDS}
+    return table | {section: values for section, values in head.items() if section != "data"}
+
+
+def _of_features(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[str, str]:
     name, sha256 = recipe.backbone or "", recipe.backbone_sha256 or ""
-    if model.backbone.lower() not in ("", name.lower()):
+    if model.backbone not in ("", name) and not _means(model.backbone, name, beside):
         raise SpecError(
             f"model.backbone = {model.backbone!r}: data.recipe has the features that {name} computed, not the photos; "
             f"start from the photos again: gossip train DATA --backbone {model.backbone}"
@@ -45,7 +103,47 @@ def _of_features(recipe: Recipe, model: ModelSpec) -> tuple[str, str]:
     return name, sha256
 
 
-def _for_pixels(model: ModelSpec) -> tuple[str, str]:
-    if model.backbone.lower() not in ("", NONE):
-        raise SpecError(f"model.backbone = {model.backbone!r}: expected a data.recipe with its features")
-    return "", ""
+def _means(text: str, name: str, beside: Path | None) -> bool:
+    """Whether a user's text is another way to name this backbone, such as a folder with its weights."""
+    with contextlib.suppress(GossipError):
+        return beside is not None and _named(text, beside).name == name
+    return False
+
+
+def _for_pixels(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[str, str]:
+    if model.backbone.lower() in ("", NONE):
+        return "", ""
+    key = f"model.backbone = {model.backbone!r}"
+    if beside is None:
+        raise SpecError(f"{key}: expected a recipe of its features")
+    if recipe.dtype != "uint8" or recipe.columns or recipe.shape[0] == 1:
+        raise SpecError(f"{key}: a backbone reads photos, but {recipe.name} is a table; leave it out")
+    if recipe.shape[2] not in (1, 3):
+        raise SpecError(f"{key}: {recipe.name} has {recipe.shape[2]} channels; expected grey or colour images")
+    if recipe.is_own:
+        raise SpecError(
+            f"{key}: the members of this swarm train on pixels; begin a new one: gossip node DATA --backbone "
+            f"{model.backbone}"
+        )
+    try:
+        backbone = _named(model.backbone, beside)
+    except SpecError as error:
+        raise SpecError(f"{key}: {error}") from error
+    if model.backbone_sha256 not in ("", backbone.sha256):
+        raise SpecError(
+            f"model.backbone_sha256 = {model.backbone_sha256!r}: the weights of {backbone.name} have the checksum "
+            f"{backbone.sha256[:12]}; remove model.backbone_sha256"
+        )
+    return backbone.name, backbone.sha256
+
+
+def _named(text: str, beside: Path) -> Backbone:
+    """By its name, or by a folder beside the experiment file or in the working folder. Raises GossipError."""
+    with contextlib.suppress(SpecError):
+        return find_backbone(text)
+    from gossip.backbones import weights  # imports numpy
+
+    found = weights.named(str(beside / text) if os.path.exists(beside / text) else text)  # noqa: PTH110 - never raises
+    if found is None:
+        raise SpecError("expected a backbone")
+    return found

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 import msgspec
 from msgspec import Meta
 
+from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.partition import Partition, parse_partition
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sample import Sample, parse_sample
@@ -27,7 +28,7 @@ from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
 from gossip.protocol.exchanging.momentum import momentum_refusal
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
-from gossip.spec.backbone_keys import with_backbone_of
+from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_of, with_head
 from gossip.spec.initial_model import checked
 from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, TrainSpec
 from gossip.spec.units import bytes_of, bytes_per_s_of, seconds_of
@@ -66,6 +67,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     exchange: ExchangeSpec
     node: NodeSpec
     recipe: Recipe
+    note: str = ""  # for the user, where its model is not the file's; no part of what a swarm shares
 
     @property
     def partition(self) -> Partition:
@@ -80,6 +82,34 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         """Whether living members divide the data by its chunks. Any other division needs all labels first."""
         is_whole = self.sample.is_all and self.data.share == ""
         return self.recipe.is_chunked and self.partition.kind == "iid" and is_whole
+
+    @property
+    def lacks_features(self) -> bool:
+        """Whether it has a backbone, but a recipe of pixels. It trains only after `features.with_features`."""
+        return bool(self.model.backbone) and not self.recipe.backbone
+
+    @property
+    def recipe_trained_on(self) -> Recipe:
+        """Its recipe; where it lacks features, the sizes and classes that they will have."""
+        if not self.lacks_features:
+            return self.recipe
+        sampled = self.sample.size(self.recipe.train_samples, len(self.recipe.classes))
+        return recipe_of_features(self.recipe, find_backbone(self.model.backbone), sampled)
+
+    def on_features(self, recipe: Recipe, path: str) -> Experiment:
+        """The same on the features that it lacked. They are those of its sample, so it takes no further sample."""
+        data = msgspec.structs.replace(self.data, recipe=path, sample="")
+        return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
+
+    def with_features_of(self, swarms: Experiment) -> Experiment:
+        """The experiment with a swarm's features, if it lacks such features; else unchanged.
+
+        A member takes them from its swarm: those that it computed itself would differ in their last bits.
+        """
+        ours, theirs = (
+            (each.backbone_sha256, each.classes, each.train_samples) for each in (self.recipe_trained_on, swarms.recipe)
+        )
+        return self.on_features(swarms.recipe, swarms.data.recipe) if self.lacks_features and ours == theirs else self
 
     def indices_of(self, shard: int, labels: NDArray[np.uint16]) -> NDArray[np.int64]:
         """Indices of the training samples in a shard, int64[m], sorted. The shards divide what data.sample selects.
@@ -104,12 +134,12 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         if self.model.torch:
             return ()
         texts = preset_layers(self.model.preset) if self.model.preset else self.model.layers
-        return resolve_layers(texts, self.recipe.shape, len(self.recipe.classes))
+        return resolve_layers(texts, self.recipe_trained_on.shape, len(self.recipe.classes))
 
     def canonical(self) -> bytes:
         """The part that a swarm shares, as JSON with sorted keys. It is hashed, and sent to joining nodes."""
         shared = msgspec.to_builtins(self)
-        del shared["node"]
+        del shared["node"], shared["note"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
         # Keys that earlier versions lack, which compare all keys, are left out where they have their defaults.
         for section, key, default in ADDED_KEYS:
@@ -186,6 +216,14 @@ def without_owner(canonical: bytes) -> bytes:
         return canonical
 
 
+def backbone_in(canonical: bytes) -> str:
+    """The name of a canonical form's backbone; "" for none, and for text that cannot be read."""
+    try:
+        return str(parse_json(canonical)["model"]["backbone"])[:NAME_MAX]
+    except (ValueError, TypeError, KeyError):
+        return ""
+
+
 def _canonical_json(shared: dict[str, Any]) -> bytes:
     return json.dumps(shared, sort_keys=True, separators=(",", ":")).encode()
 
@@ -232,14 +270,16 @@ def toml_value(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-# Setting one of these keys removes the other one: a model has either a preset or layers.
-INSTEAD_OF = {"model.preset": "layers", "model.layers": "preset"}
+# Setting one of these keys removes the other one: a model has either a preset or layers, and a checksum is of one
+# backbone.
+INSTEAD_OF = {"model.preset": "layers", "model.layers": "preset", "model.backbone": "backbone_sha256"}
 
 
 def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experiment:
     """Read and check an experiment file. path: as for `find_experiment`. Raises SpecError, one line.
 
-    changes: values that replace the file's, by key, such as {"train.batch": 64}.
+    changes: values that replace the file's, by key, such as {"train.batch": 64}. Where they add model.backbone to a
+    chain of convolutions or to an experiment that gossip comes with, the suggested head replaces [model] and [train].
     """
     path = find_experiment(path)
     return parse(read_text(path), path, changes)
@@ -303,15 +343,50 @@ def from_table(
     changes: as for `load`. source: its name in errors. beside: the folder to which paths in it are relative.
     Raises SpecError.
     """
+    flat = dict(by_dotted_key(changes or {}))
+    head = with_suggested_head(table, flat, source, beside)
+    experiment = _experiment(_changed(head or table, flat), source, beside=beside)
+    if head is None:
+        return experiment
+    note = (
+        f"{experiment.name}: its [model] and [train] are for pixels; after {experiment.model.backbone} it trains the "
+        f"suggested layers {toml_value(experiment.model.layers)}, on {experiment.train.samples:,} samples"
+    )
+    return msgspec.structs.replace(experiment, note=note)
+
+
+def with_suggested_head(
+    table: Mapping[str, Any], changes: Mapping[str, Any], source: str, beside: Path = Path()
+) -> dict[str, Any] | None:
+    """The values with the suggested head, where the changes put a backbone before a model of pixels; else None.
+
+    changes: by dotted key. Raises SpecError.
+    """
+    if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
+        return None
+    model = _section(_changed(table, {}).get("model", {}), ModelSpec, source, "model")
+    if model.backbone.lower() not in ("", NONE) or model.init:
+        return None
+    if not (image_layer_of(model) or beside == experiment_folder()):
+        return None
+    bare = {key: value for key, value in table.items() if key not in ("model", "train")}
+    of_data = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
+    found = _experiment(_changed(bare, of_data), source, beside=beside)
+    _section(_changed(table, {}).get("train", {}), TrainSpec, source, "train")
+    return with_head(dict(table), found.recipe_trained_on, found.data.shards)
+
+
+def _changed(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy of the values, with the changes by dotted key."""
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
-    for key, value in by_dotted_key(changes or {}):
+    for key, value in changes.items():
         section, _, name = key.rpartition(".")
         values = table.setdefault(section, {}) if section else table
         if isinstance(values, dict):  # `_experiment` refuses anything else
             values.pop(INSTEAD_OF.get(key, ""), None)
             values[name] = value
-    return _experiment(table, source, beside=beside)
+    return table
 
 
 def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -377,6 +452,8 @@ def _experiment(
         _ = "{file}" in node.backup and shlex.split(node.backup)
     except ValueError as error:
         raise SpecError(f"{source}: node.backup = {node.backup!r}: not a command ({error})") from error
+    if model.backbone.lower() not in ("", NONE) and not (model.preset or model.layers or model.torch):
+        model = msgspec.structs.replace(model, layers=("dense classes",))
     if sum(map(bool, (model.preset, model.layers, model.torch))) != 1:
         raise SpecError(f"{source}: [model] expects either preset or layers, one of the two")
     try:
@@ -386,7 +463,7 @@ def _experiment(
     except SpecError as error:
         raise SpecError(f"{source}: data.recipe = {data.recipe!r}: {error}") from error
     try:
-        model = sections["model"] = with_backbone_of(recipe, model, train)
+        model = sections["model"] = with_backbone_of(recipe, model, train, beside)
     except SpecError as error:
         raise SpecError(f"{source}: {error}") from error
     classes = len(recipe.classes)

@@ -71,6 +71,11 @@ def start_parameters(
     found = read(path)
     if _digest(path) != model.init_sha256:
         raise SpecError(f"model.init = {model.init!r}: has changed since the experiment was read; put it back")
+    if found.backbone_sha256 != model.backbone_sha256:
+        raise SpecError(
+            f"model.init = {model.init!r}: its backbone is {found.backbone or 'none'}, and this experiment's is "
+            f"{model.backbone or 'none'}; expected a model that was trained with the same one"
+        )
     try:
         return start_of(found, layers, classes).parameters
     except SpecError as error:

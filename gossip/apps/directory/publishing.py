@@ -24,7 +24,7 @@ from gossip.apps.directory.entry import (
     read_entry,
     signed,
 )
-from gossip.deploy.doctor import memory_needed
+from gossip.deploy.doctor import backbone_to_run, memory_needed
 from gossip.errors import GossipError, NetworkError, SpecError, cause
 from gossip.history import NodeHistory
 from gossip.live.find_swarm import swarm_of_run, ticket_of
@@ -192,6 +192,8 @@ def _of_experiment(experiment: Experiment) -> dict[str, Any]:
 
     recipe, parameters = experiment.recipe, model_of(experiment).dim
     memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
+    if backbone := backbone_to_run(experiment):
+        disk += backbone.bytes
     if recipe.is_chunked:  # a member holds as much of the training data as it has room for
         memory -= recipe.train_samples * (recipe.image_bytes + 1)
     files = (

@@ -35,6 +35,8 @@ REFUSED = {
     "data.recipe": "trials are compared by the same validation samples",
     "data.partition": f"a trial trains one node on all shards: it {_WORTHLESS}",
     "data.shards": f"a trial trains one node on all shards: it {_WORTHLESS}",
+    "model.backbone": "all trials train on the same features; give each backbone a sweep, with --backbone",
+    "model.backbone_sha256": "it follows from model.backbone",
     "model.init_sha256": "it follows from model.init",
     "train.time": "a trial ends after a set number of samples, so that the machine's load does not affect the result",
     "train.steps_per_s": _WORTHLESS,

@@ -21,11 +21,12 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from gossip.apps.sweep.promote import edited
 from gossip.apps.sweep.space import Choices, Point, draw, grid, read_table, read_words
 from gossip.apps.sweep.trials import Base, check_points
 from gossip.data.sample import SAMPLE_EXPECTED
 from gossip.errors import SpecError
-from gossip.spec import find_experiment, read_text
+from gossip.spec import find_experiment, parse, read_text
 from gossip.util.text import plain_toml
 
 SEEDS_MAX, RANDOM_MAX = 100, 10_000
@@ -51,13 +52,14 @@ class SweepRequest:
     seed: int
     seeds: int
     stop_early: bool
+    note: str = ""  # for the user: `Experiment.note`
 
 
-def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any]) -> SweepRequest:
+def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any], backbone: str = "") -> SweepRequest:
     """Read and check what to sweep. Raises SpecError.
 
     path: a sweep file or an experiment, as for `find_experiment`. words: those of --grid. options: values for KEYS that
-    were given on the command line.
+    were given on the command line. backbone: for model.backbone; "" for the file's.
     """
     path = find_experiment(path)
     text, table = _read(path)
@@ -79,9 +81,15 @@ def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any]) -
     changes = {"data.sample": asked["sample"]} if asked.get("sample", "") != "" else {}
     seed = table.get("seed", 1)
     points = draw(choices, asked["random"], seed) if asked.get("random") else grid(choices)
+    note = ""
+    if backbone:  # it goes into the text, because `promote` must write it too
+        of_model = {key: value for key, value in points[0].items() if key.startswith("model.")}
+        found = parse(text, path, of_model | {"model.backbone": backbone})
+        note = found.note
+        text = found.to_toml() if note else edited(text, {"model.backbone": found.model.backbone})
     base = Base(text, path, changes, asked.get("samples", 0), points[0])
     check_points(base, points)
-    return SweepRequest(base, points, base.shared().seed, asked.get("seeds", 1), bool(asked.get("stop_early")))
+    return SweepRequest(base, points, base.shared().seed, asked.get("seeds", 1), bool(asked.get("stop_early")), note)
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:

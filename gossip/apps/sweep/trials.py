@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,17 @@ class Base:
     def shared(self) -> Experiment:
         """The first point's experiment. Its name, seed, data and classes are those of every trial."""
         return self.experiment(self.first)
+
+    def with_features(self, ready: Callable[[Experiment], Experiment]) -> Base:
+        """The same on features, where the experiment lacks them. ready: computes them. Raises GossipError.
+
+        They are those of the sample, unless trials differ in it. So the validation samples are a part of the sample.
+        """
+        if not self.shared().lacks_features:
+            return self
+        whole = {"data.sample": ""} if "data.sample" in self.first else {}
+        found = ready(self.experiment({**self.first, **whole}))
+        return replace(self, changes={**self.changes, "data.recipe": found.data.recipe, "data.sample": ""})
 
     def budget_of(self, experiment: Experiment) -> int:
         """The number of samples a trial trains on in all."""

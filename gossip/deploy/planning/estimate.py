@@ -18,7 +18,8 @@ import psutil
 
 from gossip.codec.answer import decode_answer, encode_answer
 from gossip.codec.offer import decode_offer, encode_offer
-from gossip.data.store import Dataset, load_dataset
+from gossip.data.store import Dataset
+from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
 from gossip.deploy.planning.measured import BUSY, Measured
 from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
 from gossip.deploy.planning.speedup import speedup_lines, speedups
@@ -60,7 +61,7 @@ def plan(
     """
     warm_up()
     bare = psutil.Process().memory_info().rss
-    dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
+    experiment, dataset, features = data_to_measure_on(experiment)
     threads = threads_of(experiment, slots)
     model = model_of(experiment, threads)
     trainers = [_trainer(experiment, model, dataset, number) for number in range(2)]
@@ -107,7 +108,7 @@ def plan(
         "time": time_of(experiment, samples_per_s(experiment, traffic), nodes),
         "speedup": speedups(experiment, found, nodes, round_trip_s, cap),
         "advice": advice(experiment),
-    }
+    } | ({"features": features} if features else {})
 
 
 def advice(experiment: Experiment) -> list[str]:
@@ -169,7 +170,7 @@ def _measure(
         answers.append(sizes[1])
         own, peer = peer, own
     return Measured(
-        step_s=clocks["step"] / steps,
+        step_s=max(clocks["step"] / steps, experiment.train.step_s_min),
         slowdown=clocks["wall"] / clocks["step"],
         exchange_s=clocks["exchange"] / len(offers),
         on_trainer_s=clocks["trainer"] / len(offers),
@@ -240,6 +241,7 @@ def lines(found: dict[str, Any]) -> list[str]:
         f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {found['load']:g} "
         f"on {found['cores']} cores",
         "",
+        *feature_lines(found),
         f"time     {duration(end['seconds'])}, ended by {end['ended_by']}",
         f"         {end['samples']:,} samples / ({nodes} x {end['samples_per_s']:,.0f} samples/s);",
         f"         batch {batch} in {1e3 * measured['step_s']:.2f} ms + "

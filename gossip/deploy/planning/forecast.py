@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from gossip.deploy.planning.before_features import feature_lines
 from gossip.deploy.planning.estimate import (
     ROUND_TRIP_S,
     lines_of_space,
@@ -82,6 +83,7 @@ def lines_with_machines(found: dict[str, Any]) -> list[str]:
     return [
         f"{found['name']}: {found['parameters']:,} parameters; {found['nodes']} nodes on measured machines",
         "",
+        *feature_lines(found),
         f"time     {duration(end['seconds'])}, ended by {end['ended_by']}",
         f"         {end['samples']:,} samples / {all_per_s:,.0f} samples/s, which are",
         *(

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from gossip import spec
+from gossip.deploy.ssh.features import keep_features
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
@@ -124,6 +125,7 @@ class StateFolder:
         self.path, self.name = base / name, name
         self.file, self.spec, self.wheels = self.path / "state.json", self.path / "spec.toml", self.path / "wheel"
         self.owner_key = self.path / "owner.key"
+        self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
         self.kept = self.path / "kept"  # what rented machines held when they were given back; like a host's, by label
         self._is_ours = False  # whether this very object takes the deployment down
 
@@ -214,7 +216,7 @@ class StateFolder:
         return deployment
 
     def keep_experiment(self, experiment: Experiment) -> None:
-        """Write the files that are sent to the hosts: spec.toml and recipe.toml.
+        """Write the files that are sent to the hosts: spec.toml, recipe.toml, and a backbone's features.
 
         Raises SpecError for an experiment with model.init, because that file is not sent.
         """
@@ -226,6 +228,7 @@ class StateFolder:
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         (self.path / "recipe.toml").write_text(spec.recipe_to_toml(experiment.recipe), encoding="utf-8")
         self.spec.write_text(experiment.to_toml("recipe.toml"), encoding="utf-8")
+        keep_features(experiment, self.features)
 
     def shards(self) -> int:
         """The deployed experiment's number of shards. Raises SpecError."""

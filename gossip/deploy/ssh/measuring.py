@@ -23,6 +23,7 @@ from gossip.deploy.planning.measured import HostFigures, LinkFigures, Measured, 
 from gossip.deploy.ssh.calls import Calls, Outcome
 from gossip.deploy.ssh.connection import HostError, News
 from gossip.deploy.ssh.deployment import StateFolder
+from gossip.deploy.ssh.features import data_dir_of
 from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
@@ -193,7 +194,8 @@ class Measuring:
                 seconds=STEPS_S,
                 round_trip_s=statistics.median([one for one in known if one is not None] or [ROUND_TRIP_S]),
                 files=self._state.experiment_files(),
-                data_dir=host.data or self.deployment.options.data_dir,
+                data_dir=data_dir_of(host, self.deployment.name, self._state.features)
+                or self.deployment.options.data_dir,
             )
 
         return self._calls.on_hosts(hosts, board, work)

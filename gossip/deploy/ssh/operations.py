@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from gossip.deploy.ssh.calls import Calls, Outcome
 from gossip.deploy.ssh.collecting import Collection, keep, restore
 from gossip.deploy.ssh.connection import HostError, News, Upload
 from gossip.deploy.ssh.deployment import Deployment, PlannedNode, StateFolder
+from gossip.deploy.ssh.features import data_dir_of, send_features
 from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel, wheels_in
@@ -92,8 +94,9 @@ class Operations:
     def _prepare(
         self, host: Host, news: News, found: dict[str, Any], wheel: Path, wheels: list[Upload]
     ) -> dict[str, Any]:
-        """Install gossip on a host, unless its environment is up to date. found: the host's answer to "probe"."""
+        """Send a host its features and install gossip, unless it has them. found: the host's answer to "probe"."""
         options = self.deployment.options
+        send_features(self.state.features, found["features"], partial(self.calls.call, host, news), news)
         stamp = {
             "wheel": fingerprint(wheel),
             "wheelhouse": sorted(upload.sha256 for upload in wheels[1:]),
@@ -260,7 +263,7 @@ class Operations:
             ticket="" if self.deployment.is_one_cluster else ticket,
             ready_within_s=READY_WITHIN_S,
             files=self.state.experiment_files(),
-            data_dir=host.data or self.deployment.options.data_dir,
+            data_dir=data_dir_of(host, self.deployment.name, self.state.features) or self.deployment.options.data_dir,
         )
         faults = [
             f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a message')}"

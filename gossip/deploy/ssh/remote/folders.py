@@ -23,12 +23,16 @@ CHECKPOINT = re.compile(r"checkpoint-([0-9]{1,19})\.safetensors")
 
 
 class Home:
-    """The folder of a deployment, ~/.gossip/NAME/LABEL: env/, wheels/, nodes/NODE/{run/, start.log, process.json}."""
+    """The folder of a deployment, ~/.gossip/NAME/LABEL: env/, wheels/, features/ and nodes/NODE/.
+
+    A node's folder has run/, start.log and process.json.
+    """
 
     def __init__(self, root: str) -> None:
         self.path = Path(root).expanduser()
         self.env, self.wheels, self.nodes = self.path / "env", self.path / "wheels", self.path / "nodes"
         self.python = self.env / "bin" / "python"
+        self.features = self.path / "features"
         self.stamp = self.path / "installed.json"
 
     def node(self, name: str) -> NodeFolder:

@@ -36,6 +36,7 @@ def probe(home: Home, request: dict) -> dict:
     return {
         "stamp": read_json(home.stamp),
         "wheels": {path.name: file_hash(path) for path in sorted(home.wheels.glob("*.whl"))},
+        "features": [file_hash(path) for path in home.features.glob("manifest.json")],
         "free_bytes": shutil.disk_usage(first_existing(home.path)).free,
         "nodes": [node.status() for node in home.all_nodes()],
     }

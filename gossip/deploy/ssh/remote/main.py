@@ -16,13 +16,14 @@ from gossip.deploy.ssh.remote.installing import install, probe
 from gossip.deploy.ssh.remote.jobs import QueueHome, probe_queue, start_jobs, stop_jobs
 from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, measure_round_trips, measure_steps
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
-from gossip.deploy.ssh.remote.receiving import restore
+from gossip.deploy.ssh.remote.receiving import receive_features, restore
 from gossip.deploy.ssh.remote.replies import say
 from gossip.process.errors import MachineError
 
 ACTIONS = {
     "probe": probe,
     "install": install,
+    "features": receive_features,
     "start": start,
     "stop": stop,
     "status": status,

@@ -1,4 +1,4 @@
-"""Receives files from the machine that deploys: wheels, and run folders of machines that were given back."""
+"""Receives files from the machine that deploys: wheels, features, and run folders of machines that were given back."""
 
 from __future__ import annotations
 
@@ -27,6 +27,13 @@ def receive(folder: Path, files: list) -> None:
         if digest.hexdigest() != sha256:
             raise MachineError("damaged", f"the copy of {name} is not what was sent; run it again")
         part.replace(path)
+
+
+def receive_features(home: Home, request: dict) -> dict:
+    """Receive the prepared data set that the nodes train on."""
+    with home.alone():
+        receive(home.features, request["files"])
+    return {}
 
 
 def restore(home: Home, request: dict) -> dict:

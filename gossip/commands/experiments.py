@@ -1,0 +1,42 @@
+"""The experiment that a command's argument SPEC|DATA and its option --backbone stand for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from gossip.commands import data
+
+if TYPE_CHECKING:
+    from gossip.spec import Experiment
+
+
+def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
+    """The experiment in a file, or one that gossip comes with. It may lack features. Raises SpecError."""
+    from gossip.spec import load
+
+    return load(spec, {**changes, "model.backbone": backbone} if backbone else changes)
+
+
+def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str, Any] = {}) -> Experiment:
+    """As `read`; for data of one's own, the experiment that `gossip train` suggests. Raises GossipError."""
+    from gossip.data.sources.opening import is_own_data
+    from gossip.spec import is_known
+
+    if not is_known(spec) and is_own_data(spec):
+        return data.suggest_experiment(spec, nodes, "", "", changes, backbone)
+    return read(spec, backbone, changes)
+
+
+def ready(experiment: Experiment) -> Experiment:
+    """The experiment with its features, if it lacks them; progress goes to standard error. Raises GossipError."""
+    if not experiment.lacks_features:
+        return experiment
+    from gossip.spec.features import with_features
+
+    with data.preparing() as report:
+        return with_features(experiment, partial(click.echo, err=True), report)

@@ -1,0 +1,51 @@
+"""Lets `gossip plan` measure an experiment whose features are not computed yet, and says how long they will take."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.recipes import Recipe
+from gossip.data.store import Dataset, load_dataset
+from gossip.spec import Experiment
+from gossip.spec.features import Features
+from gossip.spec.units import duration
+
+
+def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dict[str, Any]]:
+    """(the experiment as it will train, its data, what is to be computed first: {} for nothing). Raises GossipError.
+
+    Random features stand in for missing ones: steps and exchanges cost the same with them.
+    """
+    if experiment.lacks_features:
+        features, recipe = Features(experiment), experiment.recipe_trained_on
+        if (prepared := features.work.finished()) is None:
+            photos = recipe.train_samples + recipe.test_samples
+            to_do = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
+            stand_in = Dataset(*_random(recipe, recipe.train_samples), *_random(recipe, recipe.test_samples))
+            return experiment.on_features(recipe, ""), stand_in, to_do
+        experiment = features.experiment_on(prepared)
+    return experiment, load_dataset(experiment.recipe, experiment.node.data_dir), {}
+
+
+def feature_lines(found: dict[str, Any]) -> list[str]:
+    """Of a plan, for a person; none where nothing is to be computed."""
+    if not (features := found.get("features")):
+        return []
+    return [
+        f"features {duration(max(1, features['seconds']))} on this machine, once, before the run:",
+        f"         {features['photos']:,} images through {features['backbone']}; random features were measured",
+    ]
+
+
+def _random(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
+    """(features float32[count, 1, F, 1] of length 1, each near its class's centre; labels uint16[count])."""
+    rng, classes, width = np.random.default_rng(0), len(recipe.classes), recipe.shape[1]
+    labels = (np.arange(count) % classes).astype(np.uint16)
+    features = rng.standard_normal((count, width), np.float32)
+    for label, centre in enumerate(rng.standard_normal((classes, width), np.float32)):
+        features[label::classes] += centre
+    features /= np.sqrt(np.einsum("ij,ij->i", features, features))[:, None]
+    return features.reshape(count, *recipe.shape), labels

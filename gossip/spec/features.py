@@ -1,0 +1,80 @@
+"""Computes the features for an experiment that has a recipe of pixels and a backbone.
+
+Reading such an experiment computes nothing: it `lacks_features`. Whatever trains calls `with_features` first. Other
+machines get the features from this one, because two processors do not compute the same bits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones.catalog import find_backbone
+from gossip.data.chunks import RECIPE
+from gossip.data.sample import Sample
+from gossip.data.sources.preparing import Report
+from gossip.data.sources.source import Item, Pixels, Source
+from gossip.data.store import load_dataset
+from gossip.spec.experiment import Experiment
+from gossip.spec.own_data import Preparation, Prepared
+from gossip.spec.photos import expected_seconds, with_backbone
+
+
+class Features:
+    """The features of an experiment that lacks them: of what its data.sample selects. Raises DataError."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._experiment, recipe = experiment, experiment.recipe
+        self._backbone = find_backbone(experiment.model.backbone)
+        dataset, classes = load_dataset(recipe, experiment.node.data_dir), recipe.classes
+        train = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
+        test = _some(dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed)
+        names = dataset.test_names or [f"held-out image {number}" for number in range(len(dataset.test_labels))]
+        items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train]
+        items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test]
+        self._images = Source(items, Pixels(np.concatenate([dataset.train_images[train], dataset.test_images[test]])))
+        mark = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
+        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, mark, classes=classes)
+
+    def seconds(self) -> float:
+        """About how long this machine takes for those that it has not computed yet. Needs no weights."""
+        return expected_seconds(self._images, self._backbone)
+
+    def experiment_on(self, prepared: Prepared) -> Experiment:
+        """The experiment that trains on them."""
+        found = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
+        return msgspec.structs.replace(found, node=msgspec.structs.replace(found.node, data_dir=""))  # had the pixels
+
+
+def with_features(
+    experiment: Experiment,
+    say: Callable[[str], object] = lambda text: None,
+    report: Report = lambda done, total: None,
+) -> Experiment:
+    """The experiment, ready to train: where it lacks features, they are computed once, into the cache.
+
+    say: gets sentences for the user, the expected time among them. Raises GossipError.
+    """
+    if not experiment.lacks_features:
+        return experiment
+    if experiment.note:
+        say(experiment.note)
+    features, whole, part = Features(experiment), experiment.recipe, experiment.recipe_trained_on
+    if part.train_samples < whole.train_samples:
+        say(
+            f"a sample of {whole.name}: {part.train_samples:,} of {whole.train_samples:,} images to train on, and "
+            f"{part.test_samples:,} of {whole.test_samples:,} held out"
+        )
+    prepared = features.work.finished()
+    if prepared is None:
+        say(features.work.forecast())
+        prepared = features.work.run(report)
+    return features.experiment_on(prepared)
+
+
+def _some(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:
+    return (Sample(count=count) if count < len(labels) else Sample()).take(labels, classes, seed)

@@ -1,0 +1,143 @@
+"""Experiments with a recipe of pixels and a backbone, and the commands that take them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from tiny_backbone import TINY, Network, install, write_photos
+
+import gossip
+from gossip import spec
+from gossip.backbones.extractor import Extractor
+from gossip.cli import cli
+from gossip.data.store import load_dataset
+from gossip.deploy.doctor import _backbone, memory_needed
+from gossip.errors import SpecError
+from gossip.spec.features import with_features
+from gossip.spec.own_data import preparation_of
+
+SPEC = """# mine
+[data]
+recipe = "pixels/recipe.toml"
+shards = 2
+[model]
+backbone = "tiny"
+[train]
+samples = 2000
+[node]
+data_dir = "pixels"
+"""
+FILE = Path("colours.toml")
+
+
+@pytest.fixture(autouse=True)
+def pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the working folder: photos/, the same prepared as pixels/ (24 to train on, 6 held out), and FILE."""
+    install(monkeypatch, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    preparation_of(write_photos(Path("photos")), folder=tmp_path / "pixels").run()
+    FILE.write_text(SPEC)
+
+
+def run(*words: str) -> Any:
+    result = CliRunner().invoke(cli, [*words, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout.splitlines()[-1])
+
+
+def test_features_keep_the_split_and_are_computed_once() -> None:
+    lacking, said = spec.load(FILE), []
+    assert lacking.lacks_features and Network.calls == 0
+    ready = with_features(lacking, said.append)
+    assert "30 photos" in said[0] and Network.calls == 30
+    assert with_features(spec.load(FILE)) == ready and Network.calls == 30
+    assert spec.from_canonical(ready.canonical()).hash == ready.hash
+
+    images, features = load_dataset(lacking.recipe, "pixels"), load_dataset(ready.recipe, ready.node.data_dir)
+    assert ready.recipe.classes == lacking.recipe.classes and sorted(features.test_names) == sorted(images.test_names)
+    for name, row, label in zip(features.test_names, features.test_images, features.test_labels, strict=True):
+        number = images.test_names.index(name)
+        assert label == images.test_labels[number]
+        np.testing.assert_array_equal(row, Extractor(TINY).features(images.test_images[number]))
+
+
+def test_only_the_sample_is_computed() -> None:
+    ready = with_features(spec.load(FILE, {"data.sample": 3}))
+    assert Network.calls == 3 + 3 and ready.sample.is_all
+    assert Counter(load_dataset(ready.recipe).train_labels.tolist()) == {0: 1, 1: 1, 2: 1}
+
+
+def test_a_folder_of_weights_is_relative_to_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    named = spec.load(FILE)
+    shutil.move("tiny", "weights")
+    FILE.write_text(SPEC.replace('"tiny"', '"weights"'))
+    monkeypatch.chdir("photos")
+    assert spec.load(tmp_path / FILE).model == named.model
+
+
+def test_a_backbone_before_a_shipped_model_brings_the_suggested_head() -> None:
+    found = spec.load("cifar10", {"model.backbone": "tiny", "train.batch": 7})
+    assert [layer.input for layer in found.layers][:1] == [(1, TINY.features, 1)]
+    assert (found.train.augment, found.train.batch) == ((), 7) and "suggested layers" in found.note
+    FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["dense 5", "relu", "dense classes"]'))
+    own = spec.load(FILE, {"model.backbone": "tiny"})
+    assert len(own.layers) == 3 and not own.note
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"model.preset": "lenet"}, "reads an image, but the backbone tiny gives a row of features"),
+        ({"model.backbone": "tinny"}, "model.backbone = 'tinny': no such backbone or folder; did you mean tiny"),
+        ({"model.backbone_sha256": "b" * 64}, "the weights of tiny have the checksum"),
+        ({"data.recipe": "table/recipe.toml"}, "a backbone reads photos, but rows is a table"),
+    ],
+)
+def test_what_cannot_follow_a_backbone_is_refused(changes: dict[str, Any], told: str) -> None:
+    Path("rows.csv").write_text("a,b,kind\n" + "".join(f"{n},{n * n % 7},{'xy'[n % 2]}\n" for n in range(20)))
+    preparation_of(Path("rows.csv"), folder=Path("table")).run()
+    with pytest.raises(SpecError, match=told):
+        spec.load(FILE, changes)
+
+
+def test_a_peer_cannot_make_a_node_compute_features() -> None:
+    with pytest.raises(SpecError, match="expected a recipe of its features"):
+        spec.from_canonical(spec.load(FILE).canonical())
+
+
+def test_plan_and_doctor_compute_nothing() -> None:
+    before = run("plan", str(FILE), "--seconds", "0.1")
+    assert before["features"]["photos"] == 30 and Network.calls == 0
+    assert memory_needed(spec.load(FILE)) > memory_needed(None) and _backbone(spec.load(FILE)).verdict == "ok"
+    with_features(spec.load(FILE))
+    after = run("plan", str(FILE), "--seconds", "0.1")
+    assert "features" not in after
+    assert (after["parameters"], after["memory"]["data"]) == (before["parameters"], before["memory"]["data"])
+
+
+@pytest.mark.slow
+def test_simulate_and_lr_find_train_on_features() -> None:
+    """Also where the backbone is the default for photos, or is asked for with a folder of prepared pixels."""
+    assert gossip.simulate(FILE, nodes=2).accuracy == 1
+    assert run("lr-find", str(FILE))["samples"] == 24
+    for data in (["photos"], ["pixels", "--backbone", "tiny"]):
+        assert run("simulate", *data, "--nodes", "2", "--step", "20ms", "--time", "10s")["accuracy_mean"] == 1
+        assert spec.load(f"{data[0]}.toml").model.backbone == "tiny"
+
+
+@pytest.mark.slow
+def test_a_sweep_computes_its_sample_and_promotes_the_backbone() -> None:
+    FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["conv 4 3x3", "relu", "dense classes"]'))
+    words = "--backbone tiny --grid train.learning_rate=0.01,0.03 --sample 50% --samples 1000 --jobs 1"
+    found = run("sweep", str(FILE), *words.split())
+    assert found["is_whole"] and found["rows"][0]["accuracy"] == 1 and Network.calls == 12 + 6
+    assert CliRunner().invoke(cli, ["sweep", "promote", found["folder"], "best.toml"]).exit_code == 0
+    best = spec.load("best.toml")
+    assert best.lacks_features and best.sample.is_all
