@@ -12,6 +12,9 @@ import pytest
 from laboratory import laboratory, poll, wait_for_members, write_spec
 from own_pictures import draw
 from processes import is_running, patient
+from tiny_backbone import install, write_photos
+
+from gossip.spec.own_data import experiment_for
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -133,3 +136,19 @@ def test_each_clinic_trains_on_its_own_pictures(tmp_path: Path) -> None:
         result = json.loads((tmp_path / "got" / "n1" / "run.json").read_text())["result"]
         assert {*result["by_class"]} == {"red", "green", "blue"}
         assert result["accuracy"] > 0.9
+
+
+def test_hosts_get_features_and_need_no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They have neither the photos nor this backbone."""
+    (tmp_path / "user").mkdir()
+    install(monkeypatch, tmp_path / "user")  # a cache that hosts do not share
+    photos = experiment_for(write_photos(tmp_path / "photos"), None, 2, {"train.samples": 20_000}, "tiny")
+    (tmp_path / "photos.toml").write_text(photos.to_toml())
+    with laboratory(tmp_path, 1) as lab:
+        (host,) = lab.hosts
+        host.preinstall("photos")
+        lab.swarm(*lab.up_words(tmp_path / "photos.toml", lab.hostfile(host.ip)))
+        poll(lambda: host.events("n0", "finished"), "the run is over")
+        assert "n0: 100.00%" in lab.swarm("collect", str(tmp_path / "got"))
+        (sent,) = host.home.glob(".gossip/photos/*/features")
+        assert {path.name for path in sent.iterdir()} == {"chunks", "manifest.json"}

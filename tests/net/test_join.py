@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from loopback import (
@@ -20,8 +22,10 @@ from loopback import (
     swallowing_address,
     ticket_of,
 )
+from tiny_backbone import install
 
 import gossip
+from gossip.backbones.catalog import BACKBONES
 from gossip.errors import NetworkError
 from gossip.live.node_start import enter
 from gossip.net import dialing
@@ -30,7 +34,8 @@ from gossip.net.security import KeyPair, Welcome
 from gossip.net.tickets import Ticket, mint, parse_ticket
 from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
-from gossip.spec import load
+from gossip.spec import Experiment, from_table, load
+from gossip.spec.features import with_features
 
 
 def test_a_newcomer_with_a_ticket_is_given_key_and_spec_and_then_is_a_member(make_node: MakeNode) -> None:
@@ -171,3 +176,27 @@ def test_a_member_whose_clock_is_off_is_told_so_and_not_sent_for_a_ticket(make_n
     poll_until(lambda: late.all(LinkRefused), late, member)
     assert [event.code for event in late.all(LinkRefused)] == ["TICKET_EXPIRED"]
     assert "our clock and that member's differ" in late.all(LinkRefused)[0].reason
+
+
+@pytest.mark.slow
+def test_an_experiment_with_a_backbone_takes_the_swarms_features(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Those of two machines differ in their checksums. With another backbone, the error names both."""
+    monkeypatch.setitem(BACKBONES, "other", replace(install(monkeypatch, tmp_path), name="other", sha256="b" * 64))
+
+    def on(backbone: str, sample: int = 20) -> Experiment:
+        return from_table({"data": {"sample": sample}, "model": {"preset": "mlp", "backbone": backbone}})
+
+    first, key = make_node(is_member=False), bytes(range(32))
+    swarms = enter(first, with_features(on("tiny")), None, swarm_key=key).experiment
+    ticket = mint(key, [(first.address, first.key)], now=time.time())
+    with running(first):
+        assert enter(make_node(is_member=False), on("tiny"), ticket, within_s=20.0).experiment.hash == swarms.hash
+        for ours, told in (
+            (on("other"), "backbone is tiny.* is other"),
+            (on("none"), "backbone is tiny.* is none"),
+            (on("tiny", 30), "not the one we brought"),
+        ):
+            with pytest.raises(NetworkError, match=told):
+                enter(make_node(is_member=False), ours, ticket, within_s=20.0)

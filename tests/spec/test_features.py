@@ -112,6 +112,7 @@ def test_a_peer_cannot_make_a_node_compute_features() -> None:
         spec.from_canonical(spec.load(FILE).canonical())
 
 
+@pytest.mark.slow
 def test_plan_and_doctor_compute_nothing() -> None:
     before = run("plan", str(FILE), "--seconds", "0.1")
     assert before["features"]["photos"] == 30 and Network.calls == 0
