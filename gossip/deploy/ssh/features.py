@@ -47,7 +47,7 @@ def send_features(kept: Path, there: list[str], call: Callable[..., object], new
         return
     uploads = [*map(Upload.of, sorted((kept / "chunks").iterdir())), manifest]  # the manifest says that all have come
     files = [[each.path.relative_to(kept).as_posix(), *each.header()[1:]] for each in uploads]
-    news(f"sending {sum(size for _, size, _ in files) / 1e6:,.1f} MB of features")
+    news(f"sending {sum(each.path.stat().st_size for each in uploads) / 1e6:,.1f} MB of features")
     call("features", uploads, files=files)
 
 
