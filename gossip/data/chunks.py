@@ -23,7 +23,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from gossip.data.images import Shape
-from gossip.data.recipes import VALUE_BYTES, Channels, ClassName, Dtype, Recipe, RecipeFile, Sha256, Side
+from gossip.data.recipes import VALUE_BYTES, Channels, ClassName, Dtype, Recipe, RecipeFile, Sha256, Side, Width
 from gossip.errors import DataError, cause
 from gossip.util.text import parse_json
 
@@ -49,7 +49,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """What a prepared data set holds. columns: of a table, each number's name and its usual range."""
 
     format: Literal[1, 2] = 1  # 1: pixels; 2: float32 features
-    shape: tuple[Side, Side, Channels]
+    shape: tuple[Side, Width, Channels]
     classes: tuple[ClassName, ...]
     counts: dict[Part, tuple[int, ...]]  # samples of each class
     mean: tuple[float, ...]

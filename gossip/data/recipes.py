@@ -38,7 +38,9 @@ FileName = Annotated[str, Meta(pattern=FILE_NAME)]
 RecipeName = Annotated[str, Meta(pattern=RECIPE_NAME)]
 Url = Annotated[str, Meta(pattern=URL)]
 Sha256 = Annotated[str, Meta(pattern=SHA256)]
-Side = Annotated[int, Meta(ge=1, le=1024)]
+SIDE_MAX = 1024
+Side = Annotated[int, Meta(ge=1, le=SIDE_MAX)]
+Width = Annotated[int, Meta(ge=1, le=8192)]  # above SIDE_MAX only for the features of a backbone
 Channels = Annotated[int, Meta(ge=1, le=4)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 Samples = Annotated[int, Meta(ge=1, le=10_000_000)]
@@ -103,7 +105,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     name: RecipeName
     format: Format
-    shape: tuple[Side, Side, Channels]
+    shape: tuple[Side, Width, Channels]
     classes: Annotated[tuple[ClassName, ...], Meta(min_length=2, max_length=65_536)]  # a label is one uint16
     # Per channel, for pixels scaled to 0..1. The recipes of grey digits have std = 1: divided by their measured
     # deviation, pixels are too large for the presets at learning rates from 0.05 on (figures: datasets/README.md).
@@ -154,6 +156,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def __post_init__(self) -> None:
         """Checks that involve several fields. msgspec turns the ValueError into its ValidationError."""
         channels = self.shape[2]
+        if self.shape[1] > SIDE_MAX and not self.backbone:
+            raise ValueError(f"shape[1]: expected int <= {SIDE_MAX}")
         if not len(self.mean) == len(self.std) == channels:
             raise ValueError(f"expected mean and std with one number per channel ({channels})")
         if len(set(self.classes)) != len(self.classes):
