@@ -7,7 +7,7 @@ FOLDER has a subfolder of pictures for each class. For every seed, a set such as
 pictures of each to train on, and holds out up to 50 others. `--change` tries another setting of the experiment.
 
     plain    a CNN as tutorials have it, on one node: three convolutions, each with a pool, two dense layers, and AdamW
-    alone    what `gossip train FOLDER --nodes 1` suggests
+    alone    what `gossip train FOLDER --nodes 1 --backbone none` suggests
     iid      the same for four nodes that have a quarter of the pictures each; also called "dealt"
     non-iid  the same for four nodes that each have different classes; also called "unlike"
 
@@ -63,7 +63,7 @@ def accuracy(model: str, drawn: Path, classes: int, changes: dict[str, Any], run
     if model in ("non-iid", "unlike"):
         changes = changes | {"data.partition": f"classes({-(-classes // NODES)})"}
     nodes = 1 if model in ("plain", "alone") else NODES
-    found = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=run).accuracy
+    found = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=run, backbone="none").accuracy
     assert found is not None
     return found
 

@@ -1,19 +1,54 @@
-"""What is suggested for features of photos: their scale, the layers after the backbone, and how these are trained."""
+"""What is suggested for features of photos: their scale, the layers after the backbone, and how these are trained.
+
+The head is logistic regression. A few hundred steps fit it, even where members have different classes, if exchanges
+keep up with them. So steps are paced, and exchanges are as frequent as a budget of bytes allows.
+`python analysis/bench/pretrained.py` measures the result.
+"""
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from gossip.data.recipes import Recipe
 
 # Mean and deviation by which the model normalises features. These have length 1, so no member's data set their scale.
+# At this one the learning rate is near that of other models, for which training/retention.py is tuned.
 NORMALISATION = (0.0,), (0.1,)
-STEPS, BATCH = 8_000, 32
+STEPS, EPOCHS, BATCH = 600, 20, 64  # steps of each node, or as many as these epochs take
+STEPS_PER_S = 50.0  # in a swarm; unlimited, a node makes thousands, and is done before it has met the others
+# What a node sends in STEPS steps, and for each parameter when it offers and answers once.
+BUDGET_BYTES, BYTES_PER_PARAMETER = 2.6e6, 0.8
+EVERY_STEPS_MIN = 2
+# A class has 1 / classes of the gradient, so the rate grows with the classes and the decay falls. Higher rates let
+# members with one class each drift apart. With less decay, few photos do not overcome the random initial weights.
+RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
+DECAY_TIMES_CLASSES, DECAY_TIMES_PHOTOS, DECAY_MAX = 0.4, 40.0, 0.05
+
+# Members with their own photos train by the clock. Others have a minute to join, in which the head converges.
+OWN_STEPS_PER_S = 20.0
+OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     """The sections of an experiment for a recipe with a backbone, but for [data]."""
+    classes, photos = len(recipe.classes), recipe.train_samples
+    exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
+    train = {
+        "samples": max(nodes * STEPS * BATCH, EPOCHS * photos),
+        "batch": BATCH,
+        "learning_rate": round(min(max(RATE_PER_CLASS * classes, RATE_MIN), RATE_MAX), 3),
+        "weight_decay": float(f"{min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos):.2g}"),
+        "warmup": 0.1,
+    }
+    every_steps = min(max(EVERY_STEPS_MIN, math.ceil(STEPS / exchanges)), int(STEPS_PER_S))
     return {
         "model": {"backbone": recipe.backbone, "backbone_sha256": recipe.backbone_sha256, "layers": ["dense classes"]},
-        "train": {"samples": nodes * STEPS * BATCH, "batch": BATCH, "learning_rate": 0.02, "scaling": "members"},
+        "train": train | ({"steps_per_s": STEPS_PER_S} if nodes > 1 else {}),
+        "exchange": {"every_steps": every_steps, "blocks": 1.0, "momentum": "off"},
     }
+
+
+def timing_of_members(has_time: bool) -> dict[str, Any]:
+    """Keys of [train] for members with their own photos. has_time: whether the user has set the run's length."""
+    return {"steps_per_s": OWN_STEPS_PER_S} | ({} if has_time else OWN_TIMING)

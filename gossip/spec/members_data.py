@@ -33,6 +33,7 @@ from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError, cause
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
+from gossip.spec.head import timing_of_members
 from gossip.spec.members_tables import rows_in_form, without_rare_words
 from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
 from gossip.spec.photos import wished_backbone, with_backbone
@@ -90,7 +91,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     """An experiment for a swarm that begins with these data. Its [node] section has them, prepared.
 
     classes: that other members may bring. time: how long it takes; "" for until the model stops improving, after
-    JOIN_TIME at the earliest and TIME at the latest. changes: as for `load`. Raises GossipError.
+    JOIN_TIME at the earliest and TIME at the latest, or sooner with a backbone. changes: as for `load`.
+    Raises GossipError.
     """
     source, mark = own.open("", classes)
     if source.columns:
@@ -128,6 +130,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     table = suggested(prepared, name, nodes=1)
     table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
     table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
+    if recipe.backbone:
+        table["train"] |= timing_of_members(has_time=bool(time))
     table["train"].pop("class_weights", None)  # "auto": each member decides by its own data
     table["node"] = {"data_dir": str(prepared.folder)}
     return from_table(table, changes, name)

@@ -254,6 +254,8 @@ def _against_skew(data: Prepared) -> dict[str, Any]:
     has_majority = 2 * max(samples) > sum(samples)
     if not has_majority and rarest < WEIGHTED_WITHOUT_MAJORITY_FROM:
         return {}
+    if data.recipe.backbone:  # a head's decay is strong already
+        return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # With many classes a model needs its weights to tell them apart, and one of them is nearly always small.
     is_strong = is_rare and len(samples) <= FEW_CLASSES

@@ -1,0 +1,187 @@
+"""How accurate is a head on a pretrained network, alone and together, and what does it cost?
+
+    python analysis/bench/pretrained.py [--data FOLDER] [--only accuracy live scale] [--seeds 3] [--backbones NAME ...]
+
+    accuracy  Caltech-101, 24 photos a class to train on and 6 held out, drawn by the seed: logistic regression with the
+              best of three penalties, and the suggestion on 1, 4 and 10 simulated nodes with disjoint classes
+    live      two `gossip node` processes with five classes of 20 photos each, and no cached features; tested on 100 new
+              photos. The second begins when the first has printed its ticket
+    scale     time and peak memory for the features of 300 and 3,000 photos, with the fast backbone
+
+FOLDER has a subfolder of 30 photos for each class; unless given, GOSSIP_DATA/caltech101-subset is unpacked. The last
+two parts need an idle machine. `python analysis/caltech101.py` has the accuracy without a backbone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import numpy as np
+
+import gossip
+from gossip.backbones import weights
+from gossip.backbones.catalog import BACKBONES
+from gossip.data.store import Dataset, cache_folder, load_dataset
+from gossip.spec.own_data import preparation_of
+
+PARTS, NODES, PENALTIES = ("accuracy", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
+BEST, *_, FAST = BACKBONES
+PREPARE = (
+    "import pathlib, resource, sys; from gossip.spec.own_data import preparation_of; "
+    "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
+    "print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)"
+)
+
+
+def shuffled(data: Path, seed: int) -> list[list[Path]]:
+    """The photos of each class."""
+    rng, classes = random.Random(seed), [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
+    return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
+
+
+def copy(classes: list[list[Path]], part: slice, folder: Path) -> Path:
+    for photos in classes:
+        (folder / photos[0].parent.name).mkdir(parents=True)
+        for photo in photos[part]:
+            shutil.copyfile(photo, folder / photo.parent.name / photo.name)
+    return folder
+
+
+def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> float:
+    """Accuracy on the held-out samples, after Nesterov's method on the full batch."""
+    train, test = (
+        np.pad(each[:, 0, :, 0], ((0, 0), (0, 1)), constant_values=0.3)
+        for each in (data.train_images, data.test_images)
+    )
+    targets = np.eye(data.train_labels.max() + 1, dtype=np.float32)[data.train_labels]
+    x = before = np.zeros((train.shape[1], targets.shape[1]), np.float32)
+    for step in range(steps):
+        ahead = x + step / (step + 3) * (x - before)
+        powers = np.exp(train @ ahead)
+        gradient = train.T @ (powers / powers.sum(1, keepdims=True) - targets) / len(train) + penalty * ahead
+        before, x = x, ahead - min(30, targets.shape[1]) * gradient
+    return float(np.mean((test @ x).argmax(1) == data.test_labels))
+
+
+def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+    classes, drawn = shuffled(data, seed), folder / "caltech"
+    copy(classes, slice(24), drawn / "train")
+    copy(classes, slice(24, None), drawn / "test")
+    work = preparation_of(drawn, backbone=backbone)
+    prepared = work.run(lambda done, total: print(f"features: {done} of {total}", end="\r", file=sys.stderr))
+    features = load_dataset(prepared.recipe, str(prepared.folder))
+    found = {"logistic regression, %": 100 * max(logistic_regression(features, each) for each in PENALTIES)}
+    for nodes in NODES:
+        changes = {"seed": seed, "data.partition": f"classes({-(-len(classes) // nodes)})" if nodes > 1 else "iid"}
+        experiment = gossip.experiment(prepared.folder, changes, nodes=nodes)
+        run = gossip.simulate(experiment, nodes=nodes, seed=seed, folder=folder / str(nodes))
+        found[f"{nodes} nodes, %"] = 100 * statistics.fmean(node["accuracy"] for node in run.nodes)
+        found[f"{nodes} nodes, most MB"] = max(node["bytes_sent"] for node in run.nodes) / 1e6
+    shutil.rmtree(prepared.folder)
+    return found
+
+
+def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
+    """The environment of a machine that has the weights, and no features."""
+    weights.fetch(BACKBONES[backbone])
+    cache.mkdir()
+    if (cache_folder() / "backbones").is_dir():  # else they are in Hugging Face's cache
+        (cache / "backbones").symlink_to(cache_folder() / "backbones")
+    return os.environ | {"GOSSIP_CACHE": str(cache), "PYTHONUNBUFFERED": "1"}
+
+
+def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
+    classes = [photos for photos in shuffled(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
+    homes = [copy(classes[n::2], slice(20), folder / str(n) / "photos").parent for n in range(2)]
+    environments = [with_weights_only(BEST, home / "cache") for home in homes]
+    members: list[subprocess.Popen[bytes]] = []
+
+    def start(*words: str) -> None:
+        home, env = homes[len(members)], environments[len(members)]
+        with (home / "output").open("w") as output:
+            command = [sys.executable, "-m", "gossip", "node", "photos", *words]
+            members.append(
+                subprocess.Popen(command, cwd=home, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            )
+
+    began = time.monotonic()
+    try:
+        start("--classes", ",".join(photos[0].parent.name for photos in classes), "--listen", "tcp://127.0.0.1:0")
+        while not (ticket := re.search(r"--join (\S{40,})\s", said := (homes[0] / "output").read_text())):
+            if members[0].poll() is not None:
+                raise SystemExit(said)
+            time.sleep(0.2)
+        start("--join", ticket[1], "--listen", "tcp://127.0.0.1:0")
+        for home, member in zip(homes[::-1], members[::-1], strict=True):
+            failed = member.wait()
+            print((home / "output").read_text()[-1500:], file=sys.stderr)
+            if failed:
+                raise SystemExit(1)
+    finally:
+        for member in members:
+            member.kill()
+    seconds = time.monotonic() - began
+    (run,) = (homes[1] / "runs").iterdir()
+    events = [json.loads(line) for line in (run / "events.jsonl").read_text().splitlines()]
+    model, new = gossip.load_model(run), [photo for photos in classes for photo in photos[20:]]
+    labels = [model.classes.index(photo.parent.name) for photo in new]
+    found = model.evaluate(np.stack([model.read(photo) for photo in new]), labels)
+    sent = max(event.get("bytes_sent", 0) for event in events)
+    return {"new photos, %": 100 * found.accuracy, "seconds": seconds, "MB of the second member": sent / 1e6}
+
+
+def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
+    found = {}
+    for each in (3, 30):
+        photos = copy(shuffled(data, seed)[:100], slice(each), folder / str(each))
+        env, began = with_weights_only(FAST, folder / f"cache{each}"), time.monotonic()
+        peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST], env=env).split()[-1]
+        found[f"{100 * each} photos, seconds"] = time.monotonic() - began
+        found[f"{100 * each} photos, MB"] = int(peak_kb) / 1e3
+    return found
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--backbones", nargs="+", choices=BACKBONES, default=list(BACKBONES))
+    given = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch:
+        data = given.data
+        if data is None:
+            archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
+            if archive is None:
+                parser.error("GOSSIP_DATA names no folder with caltech101-subset in it; give --data")
+            shutil.unpack_archive(archive, Path(scratch, "data"))
+            data = next(Path(scratch, "data").rglob("*.jpg")).parents[1]
+        for part in given.only:
+            for backbone in given.backbones if part == "accuracy" else [BEST if part == "live" else FAST]:
+                runs = []
+                for seed in range(1, given.seeds + 1):
+                    print(f"{part}, {backbone}, seed {seed}", file=sys.stderr)
+                    folder = Path(tempfile.mkdtemp(dir=scratch))
+                    if part == "accuracy":
+                        runs.append(accuracy(data, backbone, seed, folder))
+                    else:
+                        runs.append((live if part == "live" else scale)(data, seed, folder))
+                for key in runs[0]:
+                    values = [run[key] for run in runs]
+                    each = " ".join(f"{value:.1f}" for value in values)
+                    print(f"{part:10}{backbone:19}{key:26}{statistics.fmean(values):8.2f}   ({each})", flush=True)
+
+
+if __name__ == "__main__":
+    main()
