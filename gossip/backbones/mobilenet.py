@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from gossip.backbones.kernels.activations import HARD_SIGMOID, HARD_SWISH, RELU
 from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
 from gossip.backbones.kernels.dense import Dense, without_tiny
-from gossip.backbones.kernels.depthwise import average, depthwise, scale
+from gossip.backbones.kernels.depthwise import SHAPES, average, depthwise, scale
 from gossip.backbones.kernels.windows import FirstConvolution
 from gossip.backbones.layers import Floats, Tensors, check_pixels
 from gossip.backbones.mobilenet_weights import Block, prepare
@@ -46,6 +46,7 @@ class _Block:
         self._expand = Dense(block.expand, self._activation) if block.expand else None
         self._weight = with_padded_channels(without_tiny(block.depthwise.weight[:, 0].transpose(1, 2, 0)))
         self._bias = with_padded_channels(block.depthwise.bias)
+        self._shape = SHAPES.index((len(self._weight), block.stride))
         self._gate = (Dense(block.gate[0], RELU), Dense(block.gate[1], HARD_SIGMOID)) if block.gate else None
         self._project = Dense(block.project)
         self._stride, self._residual = block.stride, block.residual
@@ -55,7 +56,7 @@ class _Block:
         pixels, channels = len(x) // self._stride**2, len(self._bias)
         expanded = self._expand(x, scratch("expanded", len(x), channels)) if self._expand else x
         y = scratch("y", pixels, channels)
-        depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._stride, self._activation, y)
+        depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._shape, self._activation, y)
         if self._gate:
             squeeze, excite = self._gate
             mean = _mean(y, scratch)

@@ -2,49 +2,82 @@
 
 from __future__ import annotations
 
+from llvmlite import ir
+from numba import types
+from numba.core import cgutils
+from numba.extending import intrinsic
+
 from gossip.backbones.kernels.activations import activate
 from gossip.backbones.kernels.compiling import kernel
-from gossip.kernels.lanes import LANES, add, add_product, ahead, at, load, multiply, splat, store, zeros
+from gossip.kernels.lanes import (
+    LANES, POINTER, VECTOR, add, ahead, at, lanes, load, multiply, multiply_add, splat, store, zeros,
+)  # fmt: skip
 
 COLUMNS = 7  # outputs that are summed at once: they fit into AVX2's registers, and divide 224 / 32
+SHAPES = ((3, 1), (3, 2), (5, 1), (5, 2))  # size and stride
+
+
+@intrinsic
+def _sum_taps(typing_context, shape, bias, taps, source, rows, first, side, channels):
+    """COLUMNS neighbouring outputs of 16 channels, for the size and stride SHAPES[shape].
+
+    `taps` and `source` point to the first of `rows` rows of the weights and of the image. `first` is the column of the
+    first output's centre. The code is unrolled for each shape, so that an input is loaded once for all its outputs.
+    """
+    result = types.UniTuple(lanes, COLUMNS)
+
+    def emit(context, builder, signature, args):
+        shape, bias, taps, source, rows, first, side, channels = args
+        sums = [cgutils.alloca_once_value(builder, bias) for _ in range(COLUMNS)]
+        number = side.type
+
+        def vector(pointer, row, width, column):
+            address = builder.gep(pointer, [builder.mul(builder.add(builder.mul(row, width), column), channels)])
+            return builder.load(builder.bitcast(address, VECTOR.as_pointer()), align=4)
+
+        def pixel(row, offset, may_be_outside):
+            column = builder.add(first, number(offset))
+            if not may_be_outside:
+                return vector(source, row, side, column)
+            inside = builder.icmp_unsigned("<", column, side)
+            value = vector(source, row, side, builder.select(inside, column, first))
+            return builder.select(inside, value, ir.Constant(VECTOR, None))
+
+        for index, (size, stride) in enumerate(SHAPES):
+            is_this = builder.icmp_signed("==", shape, number(index))
+            with builder.if_then(is_this), cgutils.for_range(builder, rows) as loop:
+                for offset in range(-(size // 2), (COLUMNS - 1) * stride + size // 2 + 1):
+                    value = pixel(loop.index, offset, not 0 <= offset < COLUMNS * stride)
+                    for column, total in enumerate(sums):
+                        if 0 <= (tap := offset - column * stride + size // 2) < size:
+                            factor = vector(taps, loop.index, number(size), number(tap))
+                            builder.store(multiply_add(builder, factor, value, builder.load(total)), total)
+        return context.make_tuple(builder, result, [builder.load(total) for total in sums])
+
+    return result(types.intp, lanes, POINTER, POINTER, *(types.intp,) * 4), emit
 
 
 @kernel
-def depthwise(x, side, weight, bias, stride, activation, out):
-    """Convolve each channel with its own kernel, after padding with size // 2 zeros.
+def depthwise(x, side, weight, bias, shape, activation, out):
+    """Convolve each channel with its own kernel, after padding with size // 2 zeros. SHAPES[shape] is (size, stride).
 
-    x: float32[side * side, channels]. weight: float32[size, size, channels], size 3 or 5. out: float32[(side / stride)
-    ** 2, channels]; side / stride is a multiple of COLUMNS.
+    x: float32[side * side, channels]. weight: float32[size, size, channels]. out: float32[(side / stride) ** 2,
+    channels]; side / stride is a multiple of COLUMNS.
     """
-    size, _, channels = weight.shape
-    vectors, padding, out_side = channels // LANES, size // 2, side // stride
-    step = stride * vectors
+    (size, stride), channels = SHAPES[shape], len(bias)
+    out_side = side // stride
     for row in range(out_side):
-        top = row * stride - padding
+        top = row * stride - size // 2
+        skipped = max(0, -top)
+        rows = min(size, side - top) - skipped
         for column in range(0, out_side, COLUMNS):
-            left = column * stride - padding
             for channel in range(0, channels, LANES):
-                s0 = s1 = s2 = s3 = s4 = s5 = s6 = load(at(bias, channel), 0)
-                for dx in range(size):
-                    first = left + dx
-                    for dy in range(max(0, -top), min(size, side - top)):
-                        factor = load(at(weight, channel), (dy * size + dx) * vectors)
-                        source = at(x, ((top + dy) * side + first) * channels + channel)
-                        if first >= 0:
-                            s0 = add_product(s0, factor, load(source, 0))
-                        if first + stride >= 0:
-                            s1 = add_product(s1, factor, load(source, step))
-                        s2 = add_product(s2, factor, load(source, 2 * step))
-                        s3 = add_product(s3, factor, load(source, 3 * step))
-                        s4 = add_product(s4, factor, load(source, 4 * step))
-                        if first + 5 * stride < side:
-                            s5 = add_product(s5, factor, load(source, 5 * step))
-                        if first + 6 * stride < side:
-                            s6 = add_product(s6, factor, load(source, 6 * step))
+                taps = at(weight, skipped * size * channels + channel)
+                source = at(x, (top + skipped) * side * channels + channel)
                 target = at(out, (row * out_side + column) * channels + channel)
-                for total in (s0, s1, s2, s3, s4, s5, s6):
-                    store(target, 0, activate(activation, total))
-                    target = ahead(target, channels)
+                sums = _sum_taps(shape, load(at(bias, channel), 0), taps, source, rows, column * stride, side, channels)
+                for index in range(COLUMNS):
+                    store(ahead(target, index * channels), 0, activate(activation, sums[index]))
 
 
 @kernel
