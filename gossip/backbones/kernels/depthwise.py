@@ -10,8 +10,20 @@ from numba.extending import intrinsic
 from gossip.backbones.kernels.activations import activate
 from gossip.backbones.kernels.compiling import kernel
 from gossip.kernels.lanes import (
-    LANES, POINTER, VECTOR, add, ahead, at, lanes, load, multiply, multiply_add, splat, store, zeros,
-)  # fmt: skip
+    LANES,
+    POINTER,
+    VECTOR,
+    add,
+    ahead,
+    at,
+    lanes,
+    load,
+    multiply,
+    multiply_add,
+    splat,
+    store,
+    zeros,
+)
 
 COLUMNS = 7  # outputs that are summed at once: they fit into AVX2's registers, and divide 224 / 32
 SHAPES = ((3, 1), (3, 2), (5, 1), (5, 2))  # size and stride

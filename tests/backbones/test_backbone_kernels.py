@@ -1,0 +1,130 @@
+"""The backbones' kernels against the same formulas in NumPy. Slow only because they have to be compiled."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+from numpy.lib.stride_tricks import sliding_window_view
+from numpy.testing import assert_allclose
+
+from gossip.backbones.kernels import activations, compiling, depthwise, transformer
+from gossip.backbones.kernels.arrays import Scratch, aligned, with_padded_channels
+from gossip.backbones.kernels.dense import BAND, PANEL, Dense
+from gossip.backbones.kernels.windows import FirstConvolution
+from gossip.backbones.layers import Layer, normalised
+from gossip.kernels import compiling as training_kernels
+
+FORMULAS = {
+    activations.LINEAR: lambda x: x,
+    activations.RELU: lambda x: x.clip(0),
+    activations.HARD_SIGMOID: lambda x: (x + 3).clip(0, 6) / 6,
+    activations.HARD_SWISH: lambda x: x * (x + 3).clip(0, 6) / 6,
+    activations.GELU: np.vectorize(lambda x: x * (1 + math.erf(x / math.sqrt(2))) / 2),
+}
+
+
+def normal(seed: int, *shape: int) -> np.ndarray:
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+def windows_of(image: np.ndarray, size: int, stride: int, padding: int) -> np.ndarray:
+    """[windows, channels, size, size]."""
+    image = np.pad(image, [(padding, padding), (padding, padding), (0, 0)])
+    return sliding_window_view(image, (size, size), (0, 1))[::stride, ::stride].reshape(-1, image.shape[2], size, size)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("activation", FORMULAS)
+def test_an_activation_is_exact_also_far_from_zero(activation: int) -> None:
+    x = np.r_[np.linspace(-10, 10, 2001), -1e30, -500, 500, 1e30].astype(np.float32)[:, None]
+    identity = Dense(Layer(np.ones((1, 1), np.float32), np.zeros(1, np.float32)), activation)
+    found = identity(x, aligned(len(x), identity.outputs))[:, :1]
+    assert_allclose(found, FORMULAS[activation](x.astype(float)), rtol=1e-6, atol=3e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rows", "inputs", "outputs"), [(1, 24, 72), (49, 40, 16), (BAND + 3, 7, 40)])
+@pytest.mark.parametrize("residual", [False, True])
+def test_a_dense_layer_of_any_size_writes_only_its_rows(rows: int, inputs: int, outputs: int, residual: bool) -> None:
+    x, layer = normal(0, rows, inputs), Layer(normal(1, outputs, inputs), normal(2, outputs))
+    before = with_padded_channels(normal(3, rows + 1, outputs))
+    out = before.copy()
+    Dense(layer)(with_padded_channels(x), out[:rows], residual=residual)
+    expected = with_padded_channels(x @ layer.weight.T + layer.bias) + residual * before[:rows]
+    assert_allclose(out[:rows], expected, atol=2e-5)
+    assert np.array_equal(out[rows], before[rows])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "stride", "padding"), [(3, 2, 1), (14, 14, 0)])
+def test_the_first_convolution_pads_after_it_normalises(size: int, stride: int, padding: int) -> None:
+    pixels = np.random.default_rng(0).integers(0, 256, (28, 28, 3), np.uint8)
+    layer = Layer(normal(1, 16, 3, size, size), normal(2, 16))
+    expected = np.tensordot(
+        windows_of(normalised(pixels), size, stride, padding), layer.weight.transpose(1, 2, 3, 0), 3
+    )
+    convolution = FirstConvolution(layer, activations.LINEAR, stride=stride, padding=padding)
+    assert_allclose(convolution(pixels, aligned(*expected.shape)), expected + layer.bias, atol=2e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "stride"), depthwise.SHAPES)
+@pytest.mark.parametrize("out_side", [7, 21])
+def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_side: int) -> None:
+    side, shape = out_side * stride, depthwise.SHAPES.index((size, stride))
+    x, weight, bias, out = normal(0, side**2, 32), normal(1, size, size, 32), normal(2, 32), aligned(out_side**2, 32)
+    depthwise.depthwise(x, side, weight, bias, shape, activations.RELU, out)
+    expected = np.einsum("pcij,ijc->pc", windows_of(x.reshape(side, side, 32), size, stride, size // 2), weight) + bias
+    assert_allclose(out, expected.clip(0), atol=1e-5)
+
+
+@pytest.mark.slow
+def test_channels_are_averaged_and_scaled() -> None:
+    x, mean = normal(0, 49, 48), aligned(1, 48)
+    expected = x * x.mean(0)
+    depthwise.average(x, mean)
+    depthwise.scale(x, mean)
+    assert_allclose(x, expected, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_layer_normalisation_bears_a_large_mean_and_a_constant_row() -> None:
+    x, weight, bias, out = normal(0, 3, 48), normal(1, 48), normal(2, 48), aligned(3, 48)
+    x[1] += 300
+    x[2] = 1
+    transformer.layer_norm(x, weight, bias, 1e-6, out)
+    exact = x.astype(float)
+    expected = (exact - exact.mean(1, keepdims=True)) / np.sqrt(exact.var(1, keepdims=True) + 1e-6)
+    assert_allclose(out, expected * weight + bias, atol=2e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "gain"), [(1, 1), (37, 1), (37, 100)])
+def test_attention_is_a_softmax_also_of_large_scores(count: int, gain: int) -> None:
+    queries, keys, values = gain * normal(0, count, 32), normal(1, 37, 32), normal(2, 37, 32)
+    out, scratch = aligned(count, 32), np.full((37 + 16 + 1, PANEL), np.nan, np.float32)
+    transformer.attend(queries, keys, values, 2, scratch, out)
+    for head in (slice(0, 16), slice(16, 32)):
+        powers = np.exp(queries[:, head].astype(float) @ keys[:, head].T / 4)
+        assert_allclose(out[:, head], powers / powers.sum(1, keepdims=True) @ values[:, head], atol=1e-5 * gain)
+
+
+def test_each_thread_keeps_scratch_arrays_of_its_own() -> None:
+    scratch = Scratch()
+    mine = scratch("x", 5, 16)
+    with ThreadPoolExecutor(1) as pool:
+        other = pool.submit(scratch, "x", 5, 16).result()
+    assert np.shares_memory(mine, scratch("x", 2, 32))
+    assert not np.shares_memory(mine, other)
+    assert mine.ctypes.data % 64 == other.ctypes.data % 64 == 0
+
+
+def test_the_machine_code_is_stamped_with_the_sources_of_both_folders() -> None:
+    """With the stamp of gossip/kernels/ alone, an upgrade of these kernels would go unnoticed."""
+    file = transformer.attend._cache._cache_file
+    assert file._source_stamp == compiling.SOURCES != training_kernels.SOURCES
+    assert Path(file._cache_path).is_dir()
