@@ -60,7 +60,7 @@ BACKBONES = {
             module="gossip.backbones.mobilenet",
             side=224,
             features=1280,
-            gflop=0.8,
+            gflop=0.7,
         ),
     )
 }
