@@ -362,8 +362,8 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
 
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
     The model can be that of a run, or any model file: the file describes its own layers. A model of a table can
-    also be evaluated on all rows of another one: --data-dir test.csv. Where members had their own data, only the rows
-    that a member would hold out count.
+    also be evaluated on all rows of another one: --data-dir test.csv; a model with a backbone on a folder of new
+    photos. Where members had their own data, only the samples that a member would hold out count.
     """
     from gossip.commands.evaluate import evaluate_run
 
@@ -373,6 +373,7 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
 @cli.command()
 @click.argument("run", metavar="RUN|MODEL.safetensors")
 @click.argument("image", metavar="IMAGE|FOLDER|TABLE", type=click.Path(path_type=Path))
+@click.argument("more", metavar="[IMAGE|FOLDER]...", nargs=-1, type=click.Path(path_type=Path))
 @click.option("--out", type=click.Path(path_type=Path), help="Write the classes of all images or rows to a CSV file.")
 @click.option(
     "--invert/--no-invert",
@@ -380,18 +381,20 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
     help="Swap dark and bright first.  [default: only for dark digits, if the model was trained on light ones]",
 )
 @as_json
-def predict(run: str, image: Path, out: Path | None, invert: bool | None, as_json: bool) -> None:
+def predict(
+    run: str, image: Path, more: tuple[Path, ...], out: Path | None, invert: bool | None, as_json: bool
+) -> None:
     """Classify pictures, or the rows of a table, with a trained model.
 
-    IMAGE is a picture of any size. Prints the most likely classes; for a folder of pictures or a table of new rows, the
-    most likely class of each. Rows with unknown words, unreadable cells or numbers in another unit are counted and
-    marked.
+    IMAGE is a picture of any size. Prints the most likely classes; for several pictures, a folder of them or a table of
+    new rows, the most likely class of each. Pictures that cannot be read are named and left out. Rows with unknown
+    words, unreadable cells or numbers in another unit are counted and marked.
     """
     from gossip.commands.evaluate import predict_image
     from gossip.commands.predict_many import are_many, predict_many
 
-    if out is not None or are_many(image):
-        _print_json(predict_many(run, image, out, invert), as_json)
+    if out is not None or more or are_many(image):
+        _print_json(predict_many(run, image, out, invert, more), as_json)
     else:
         _print_json(predict_image(run, image, invert), as_json)
 

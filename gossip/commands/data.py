@@ -330,15 +330,18 @@ def _print_classes(counts: dict[str, int], held_out: dict[str, int]) -> None:
 
 
 @contextlib.contextmanager
-def preparing() -> Iterator[Report]:
-    """Progress on standard error: a bar that appears with the first report and is gone at the end, or lines."""
+def preparing(doing: str = "") -> Iterator[Report]:
+    """Progress on standard error: a bar that appears with the first report and is gone at the end, or lines.
+
+    doing: what the progress is of, if not of preparing data.
+    """
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-    columns = (TextColumn("preparing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    columns = (TextColumn(doing or "preparing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     console = Console(stderr=True)
     if not console.is_terminal:
-        yield ProgressLines(err=True)
+        yield ProgressLines(err=True, doing=doing)
         return
     bar = Progress(*columns, console=console, transient=True)
     task = bar.add_task("", total=None)
@@ -356,10 +359,11 @@ def preparing() -> Iterator[Report]:
 class ProgressLines:
     """Progress of the preparation in lines, for a log or a console that is open already. err: on standard error."""
 
-    def __init__(self, *, err: bool = False) -> None:
+    def __init__(self, *, err: bool = False, doing: str = "") -> None:
+        self._doing = doing or "preparing your data"
         self._err, self._next_at = err, time.monotonic() + SAY_EVERY_S
 
     def __call__(self, done: int, total: int) -> None:
         if time.monotonic() >= self._next_at:
             self._next_at = time.monotonic() + SAY_EVERY_S
-            click.echo(f"preparing your data: {done:,} of {total:,}", err=self._err)
+            click.echo(f"{self._doing}: {done:,} of {total:,}", err=self._err)

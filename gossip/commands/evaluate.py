@@ -4,37 +4,34 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from gossip.commands.held_out import HeldOut, held_out_for
 from gossip.commands.predict_many import write_csv
-from gossip.data.recipes import find_recipe
-from gossip.data.sources.recognising import is_table
-from gossip.data.store import Dataset, load_dataset
-from gossip.errors import DataError, SpecError, cause
+from gossip.errors import SpecError, cause
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
-from gossip.runs.labelled_table import held_out_table
+from gossip.runs.held_out_photos import NO_PHOTOS, Previews
 from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
-from gossip.spec.members_data import Own, in_form
 from gossip.ui.console import printable
-from gossip.ui.contact_sheet import captioned, legible
+from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned, legible
 
 # Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
 # above the second dark on light.
 DARK_MOST, BRIGHT_LEAST = 0.4, 0.6
-NAMES_SHOWN = 5
 WRITTEN_WITHIN_S = 5.0  # a node's last checkpoint and its model
 MISTAKES_SHOWN = 3  # per class, where the whole confusion matrix does not fit
 SUREST_SHOWN = 10  # mistakes; --mistakes and --json give more
 PICTURES_SHOWN = 60
+MISSING_GREY = 224  # in place of a photo
 LIST, PICTURES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # what --mistakes may write
 
 
@@ -52,48 +49,25 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
             raise SpecError(f"{mistakes}: the rows of a table make no picture; expected a name that ends in {LIST}")
         if mistakes.suffix.lower() not in PICTURES:
             raise SpecError(f"{mistakes}: expected a name that ends in {PICTURES[0]} or {LIST}")
-    recipe = find_recipe(recipe_name) if recipe_name else trained.recipe
-    if recipe is None:
-        raise SpecError(f"{name}: does not say what it was trained on; choose a data set with --recipe")
-    given, expected = (recipe.shape, len(recipe.classes)), (trained.found.shape, len(trained.found.classes))
-    if given != expected:
-        raise SpecError(
-            f"{name}: the model is for {_images(*expected)}, recipe {recipe.name} has {_images(*given)}; "
-            "choose another with --recipe"
-        )
-    if sorted(recipe.classes) != sorted(trained.classes):
-        raise SpecError(
-            f"{name}: the model knows the classes {_names(trained.classes)}, recipe {recipe.name} has "
-            f"{_names(recipe.classes)}; choose another with --recipe"
-        )
-    table = Path(data_dir).expanduser()
-    is_given_table = bool(data_dir) and is_table(table)
-    if recipe.is_own and data_dir:  # anybody's data, of a swarm whose members each have their own
-        dataset = load_dataset(recipe, str(in_form(Own(data=table), recipe).folder), parts=("test",))
-        odd: list[str] = []
-        with suppress(DataError):  # only remarks are missing then
-            odd = held_out_table(table, trained, recipe)[1] if is_given_table else []
-        for line in (f"{table.name} may be a member's data, so only the part that a member holds out counts", *odd):
-            print(printable(line))
-    elif is_given_table:
-        dataset, odd = held_out_table(table, trained, recipe)
-        for line in (f"all rows of {table.name} count, also any that the model was trained on", *odd):
-            print(printable(line))
-    else:
-        dataset = load_dataset(recipe, data_dir or trained.data_dir, parts=("test",))
-    classes = trained.classes
-    places = np.array([classes.index(each) for each in recipe.classes], np.uint16)  # by name, whatever their order
-    labels = places[dataset.test_labels] if recipe.classes != classes else dataset.test_labels
+    held_out = held_out_for(trained, name, data_dir, recipe_name)
+    for line in held_out.notes:
+        print(printable(line))
+    dataset, labels, classes = held_out.dataset, held_out.dataset.test_labels, trained.classes
     found = examine(trained, dataset, labels, most=len(labels) if is_list else MISTAKES_MAX)
     _print_confusion(found.confusion, classes)
     _print_mistakes(found.mistakes, classes)
     if mistakes is not None:
-        (_list_mistakes if is_list else _draw_mistakes)(mistakes, found.mistakes, classes, dataset)
+        if is_list:
+            _list_mistakes(mistakes, found.mistakes, classes)
+        else:
+            _draw_mistakes(mistakes, found.mistakes, classes, held_out)
         print(f"wrote    {mistakes}")
     counts = zip(found.confusion.diagonal().tolist(), found.confusion.sum(axis=1).tolist(), strict=True)
     report = class_report(dict(zip(classes, counts, strict=True)))
     for line in class_lines(report):
         print(printable(line))
+    if of_all := held_out.of_all:
+        print(f"{of_all['accuracy']:.2%} of all {of_all['samples']:,} photos are right; that counts if they are new")
     print(f"accuracy {found.accuracy:.2%}, loss {found.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
@@ -104,6 +78,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         "confusion": found.confusion.tolist(),
         "mistakes": [mistake.told(classes) for mistake in found.mistakes[:MISTAKES_MAX]],
         **report,
+        **({"all_photos": of_all} if of_all else {}),
     }
 
 
@@ -146,15 +121,6 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
         seen = "dark on light" if is_dark else "light on dark"
         return False, f"the picture is {seen}, the training images were probably not: if so, try --invert"
     return False, ""
-
-
-def _images(shape: tuple[int, int, int], classes: int) -> str:
-    return f"images of {'x'.join(map(str, shape))} in {classes} classes"
-
-
-def _names(classes: tuple[str, ...]) -> str:
-    """The first few, for an error message."""
-    return ", ".join(classes[:NAMES_SHOWN]) + (" ..." if len(classes) > NAMES_SHOWN else "")
 
 
 def _say_if_it_is_old(run: Path) -> None:
@@ -224,7 +190,7 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
     Console(highlight=False).print(table)
 
 
-def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], _: Dataset) -> None:
+def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> None:
     """Write all mistakes, the surest first. Raises SpecError."""
     head = ("sample", "name", "class", "taken for", "probability")
     rows = [
@@ -234,7 +200,7 @@ def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
     write_csv(out, [head, *rows])
 
 
-def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], dataset: Dataset) -> None:
+def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], held_out: HeldOut) -> None:
     """Draw the surest mistakes, with what they are and what the model takes them for. Raises SpecError."""
     shown = mistakes[:PICTURES_SHOWN]
     names, legend = legible(classes)
@@ -244,10 +210,22 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
         (names[each.label], f"taken for {names[each.answer]}", f"{each.probability:.1%} sure", each.title)
         for each in shown
     ]
+    samples = [each.sample for each in shown]
+    images = _photos(samples, held_out.previews) if held_out.previews else held_out.dataset.test_images[samples]
     try:
-        captioned(dataset.test_images[[each.sample for each in shown]], captions).save(out)
+        captioned(images, captions).save(out)
     except OSError as error:
         raise SpecError(f"{out}: cannot be written ({cause(error)}); choose another file") from error
+
+
+def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:
+    """The photos in the size of a sheet's tiles. Those that are not on this machine are grey, and a line says why."""
+    shape = CAPTIONED_TILE, CAPTIONED_TILE, 3
+    photos = [previews(sample, shape) for sample in samples]
+    if any(photo is None for photo in photos):
+        print(NO_PHOTOS)
+    grey = np.full(shape, MISSING_GREY, np.uint8)
+    return np.array([grey if photo is None else photo for photo in photos], np.uint8).reshape(-1, *shape)
 
 
 def _right(row: np.ndarray, label: int) -> str:

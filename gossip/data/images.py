@@ -79,7 +79,7 @@ def read_image(
     name = name or ("the picture" if isinstance(source, bytes) else str(source))
     if channels not in MODES:
         raise DataError(f"{name}: images of {channels} channels cannot be made from a picture; expected 1 or 3")
-    content = source if isinstance(source, bytes) else _content(Path(source))
+    content = source if isinstance(source, bytes) else picture_content(Path(source))
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about odd metadata, and about sizes, which are checked here
@@ -139,7 +139,8 @@ def ground_of(pixels: NDArray[np.uint8]) -> tuple[int, ...]:
 # -- Files -----------------------------------------------------------------------------------------------------
 
 
-def _content(path: Path) -> bytes:
+def picture_content(path: Path) -> bytes:
+    """A picture file's bytes. Raises DataError."""
     try:
         return path.read_bytes()
     except FileNotFoundError as error:

@@ -57,6 +57,7 @@ def read_row(path: Path, name: str) -> Row:
         "outcome": outcome,
         "has_model": (path / "model.safetensors").is_file(),
         "is_of_table": _is_of_table(spec),
+        "backbone": str(_table(spec.get("recipe")).get("backbone") or ""),
         "is_paused": _is_paused(log),
         "trains": _trained_by(path, job),
         "noted": noted,

@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.backbones.catalog import find_backbone
+from gossip.backbones.extractor import Extractor, Photo
 from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, ground_of, read_image
 from gossip.data.recipes import Recipe, find_recipe
@@ -30,11 +32,12 @@ from gossip.models.model import Model
 from gossip.models.portable import PortableModel, read
 from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
+from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
 from gossip.runs.table_columns import columns_here
 from gossip.spec import from_canonical
 
-Images = Inputs | str | Path | Sequence[str | Path] | Sequence[NDArray[np.uint8]]
+Images = Inputs | str | Path | bytes | Sequence[Photo]
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,12 +56,27 @@ class TrainedModel:
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Of an input image: height, width, channels."""
-        return self.found.shape
+        """Of an input image: height, width, channels. With a backbone, of the image that the backbone reads."""
+        return self.extractor.backbone.shape if self.backbone else self.found.shape
+
+    @property
+    def backbone(self) -> str:
+        """The name of the frozen, pretrained network before the layers; "" for none."""
+        return self.found.backbone
+
+    @cached_property
+    def extractor(self) -> Extractor:
+        """Runs the backbone, whose weights it loads for the first photo. Raises SpecError if this version lacks it."""
+        try:
+            return Extractor(find_backbone(self.backbone, self.found.backbone_sha256))
+        except SpecError as error:
+            raise SpecError(f"{self.path}: {error}") from error
 
     @cached_property
     def fit(self) -> Fit:
         """How pictures of other sizes become images, as those did that it was trained on: see `read_image`."""
+        if self.backbone:
+            return "photo"
         if self.recipe is None:
             return "pad"
         return "digit" if _trained_on_light_digits(self.recipe) else self.recipe.fit
@@ -74,7 +92,7 @@ class TrainedModel:
     def is_of_table(self) -> bool:
         """Whether it was trained on the rows of a table, and so cannot tell what a picture shows."""
         # A row of up to 1,024 numbers lies in one line of pixels.
-        return not self.found.backbone and (bool(self.columns) or self.shape[0] == 1)
+        return not self.backbone and (bool(self.columns) or self.shape[0] == 1)
 
     @property
     def parameters(self) -> Mapping[str, NDArray[np.float32]]:
@@ -90,8 +108,12 @@ class TrainedModel:
         """Returns (the likeliest class's name for each image or row, probabilities as float32[n, classes]).
 
         images: uint8[n, height, width, channels], pixels as in the training data. A single image may leave out n, grey
-        images their channel. Or paths of image files, of any size and format. For a model that was trained on a table:
-        rows with a number for each of `columns`, a DataFrame, or the path of a table. Raises DataError.
+        images their channel. Or image files of any size and format, by their paths or as bytes. For a model that was
+        trained on a table: rows with a number for each of `columns`, a DataFrame, or the path of a table. Raises
+        DataError.
+
+        A model with a backbone takes arrays of any size, grey or colour, also in a list of different sizes; or the
+        backbone's features, float32[n, features]. It downloads the backbone's weights if they are not on this machine.
 
         The pair also has `problems`: for each row a list of its unknown words, unreadable or missing cells, and numbers
         that are far out of range or in another unit. warn: whether a DataWarning counts them.
@@ -161,6 +183,8 @@ class TrainedModel:
 
     def _as_batch(self, images: Images) -> tuple[Inputs, list[Difference]]:
         """(the samples as [n, height, width, channels], how rows differ from the training data). Raises DataError."""
+        if self.backbone:
+            return as_features(images, self.extractor), []
         has_floats = self.found.dtype == "float32"
         if isinstance(images, np.ndarray):
             if (has_floats or self.columns) and images.dtype.kind == "f" and images.shape[1:] == self.shape:
@@ -173,14 +197,14 @@ class TrainedModel:
 
     def _as_pixels(self, images: Images) -> NDArray[np.uint8]:
         """The images as uint8[n, height, width, channels]. Raises DataError."""
-        if isinstance(images, str | Path):
+        if isinstance(images, str | Path | bytes):
             images = [images]
         if not isinstance(images, np.ndarray):
             given = list(images) if isinstance(images, Sequence) else []
-            files = [Path(each) for each in given if isinstance(each, str | Path)]
+            files = [each for each in given if isinstance(each, str | Path | bytes)]
             arrays = [each for each in given if isinstance(each, np.ndarray)]
             if files and len(files) == len(given):
-                return np.stack([self.seen(path) for path in files])
+                return np.stack([self.seen(file) for file in files])
             if not arrays or len(arrays) < len(given) or len({each.shape for each in arrays}) > 1:
                 raise DataError("images: expected image files, one at least, or arrays of one shape")
             images = np.stack(arrays)

@@ -52,7 +52,7 @@ MAY_IMPORT = {
     "apps.sweep": "data kernels models observe process runs spec training util",
     "apps.directory": "deploy history identity live observe protocol runs spec training ui util",
     "apps.volunteer": "apps.directory history net observe process protocol runs spec ui util",
-    "apps.board": "apps.queue apps.volunteer data history identity live observe process runs util",
+    "apps.board": "apps.queue apps.volunteer backbones data history identity live observe process runs util",
     "api": "backbones data deploy live net observe runs sim spec ui",
     "commands": "apps backbones data deploy identity kernels live models net observe protocol runs sim spec thanks "
     "training ui util",

@@ -21,6 +21,7 @@ from starlette.types import ASGIApp
 
 from gossip.apps.board import buttons, models
 from gossip.apps.board.access import OnlyWithKey
+from gossip.apps.board.extractors import Extractors
 from gossip.apps.board.mistakes import Examiner
 from gossip.apps.board.run_state import UNDER_WAY, OpenRuns, log_texts, with_state
 from gossip.apps.queue.scheduler import ensure
@@ -43,6 +44,7 @@ class Board:
 
     def __init__(self, folder: Path) -> None:
         self._listing, self._open, self._examiner = Listing(folder), OpenRuns(), Examiner()
+        self._extractors = Extractors()
         self.routes = [
             Route("/", self._page),
             Route("/api/runs", self._answer(self._runs)),
@@ -84,6 +86,7 @@ class Board:
             "may_tell": buttons.may_tell(run),
             "has_model": (run / "model.safetensors").is_file(),
             "is_of_table": self._listing.row(name)["is_of_table"],
+            "backbone": self._listing.row(name)["backbone"],
         }
 
     def _state_of(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
@@ -176,7 +179,7 @@ class Board:
         return StreamingResponse(news(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
     async def _picture(self, request: Request) -> Response:
-        """What models read of the picture file in the request's body: {id: {"pixels"} or {"error"}}."""
+        """What models read of the picture file in the request's body: {id: as `models.seen`, or {"error"}}."""
         names, content = request.query_params.getlist("id")[:COMPARED_MAX], bytearray()
         async for part in request.stream():
             content += part
@@ -185,9 +188,9 @@ class Board:
         picture = bytes(content)
         return _Json({name: await run_in_threadpool(self._seen, name, picture) for name in names})
 
-    def _seen(self, name: str, picture: bytes) -> dict[str, str]:
+    def _seen(self, name: str, picture: bytes) -> dict[str, Any]:
         try:
-            return models.seen(self._folder({"id": name}), picture)
+            return models.seen(self._folder({"id": name}), picture, self._extractors)
         except GossipError as error:
             return {"error": str(error)}
 

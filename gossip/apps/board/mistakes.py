@@ -130,10 +130,12 @@ def examined(run: Path) -> dict[str, Any]:
 
     confusion: [true class][predicted class], or None where pairs has [true class, predicted class, how often, samples
     of the true class] instead. of_all: where each member has data of its own, the counts over everybody's samples at
-    the end of the run. pixels: of each mistake, base64 of uint8[shape]; "" for the rows of a table.
+    the end of the run. pixels: of each mistake, base64 of uint8[shape]; "" for the rows of a table, and for photos
+    that are not on this machine, which no_pictures then explains.
     """
     from gossip.data.images import resize_pixels
     from gossip.data.store import find_here, load_dataset
+    from gossip.runs.held_out_photos import NO_PHOTOS, previews_of
     from gossip.runs.mistakes import examine
     from gossip.runs.trained_model import open_checkpoint, open_model
 
@@ -152,12 +154,13 @@ def examined(run: Path) -> dict[str, Any]:
     height, width, channels = trained.shape
     scale = min(1, SIDE_MAX / max(height, width))
     shape = max(1, round(height * scale)), max(1, round(width * scale)), channels
-    pixels = [
-        ""
-        if trained.is_of_table
-        else base64.b64encode(resize_pixels(dataset.test_images[each.sample], shape, "pad").tobytes()).decode()
-        for each in found.mistakes
-    ]
+    samples = [each.sample for each in found.mistakes]
+    if trained.backbone:
+        preview = previews_of(recipe, trained.data_dir, dataset)
+        images = [preview(sample, shape) for sample in samples]
+    else:
+        images = [None if trained.is_of_table else resize_pixels(dataset.test_images[n], shape, "pad") for n in samples]
+    pixels = ["" if image is None else base64.b64encode(image.tobytes()).decode() for image in images]
     is_small = len(trained.classes) <= CLASSES_MAX
     return {
         "step": None if newest.parent == run else int(newest.stem.rpartition("-")[2]),
@@ -170,6 +173,8 @@ def examined(run: Path) -> dict[str, Any]:
         "pairs": [] if is_small else most_confused(found.confusion, trained.classes),
         "shape": shape,
         "is_of_table": trained.is_of_table,
+        "backbone": trained.backbone,
+        "no_pictures": f"{NO_PHOTOS.capitalize()}." if trained.backbone and not all(pixels) else "",
         "mistakes": [
             each.told(trained.classes) | {"name": each.title, "pixels": picture}
             for each, picture in zip(found.mistakes, pixels, strict=True)

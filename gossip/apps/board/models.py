@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from gossip.apps.board.extractors import Extractors
+from gossip.backbones.weights import is_here
 from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
 from gossip.util.table_scale import REACH
@@ -20,7 +22,8 @@ def for_browser(run: Path) -> dict[str, Any]:
     """Raises GossipError where the run has no model that can be read.
 
     numbers: base64 of float32 or float16, little-endian; each layer names its parameters, and where they
-    begin. Images and weights are in the order of the kernels: rows, columns, channels.
+    begin. Images and weights are in the order of the kernels: rows, columns, channels. A backbone is not sent: the
+    browser runs the layers on the features that `seen` gives.
     """
     trained = open_model(run)
     found, at = trained.found, 0
@@ -42,7 +45,8 @@ def for_browser(run: Path) -> dict[str, Any]:
     return {
         "name": run.name,
         "classes": list(found.classes),
-        "shape": found.shape,
+        "shape": trained.shape,
+        "backbone": trained.backbone,
         "fit": trained.fit,
         "mean": found.mean,
         "std": found.std,
@@ -56,12 +60,22 @@ def for_browser(run: Path) -> dict[str, Any]:
     }
 
 
-def seen(run: Path, picture: bytes) -> dict[str, str]:
+def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
     """What the run's model reads of a picture file, as for `gossip predict`. Raises GossipError.
 
-    pixels: base64 of uint8, rows, columns, channels.
+    pixels: base64 of uint8, rows, columns, channels. With a backbone also features, a list of numbers; or, until its
+    weights are loaded, waiting: a sentence.
     """
-    return {"pixels": base64.b64encode(open_model(run).seen(picture).tobytes()).decode()}
+    trained = open_model(run)
+    pixels = trained.seen(picture)
+    told = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
+    if not trained.backbone:
+        return told
+    backbone = trained.extractor.backbone
+    if extractor := extractors.loaded(backbone):
+        return told | {"features": extractor.features(pixels).ravel().tolist()}
+    doing = "Loading" if is_here(backbone) else "Downloading"
+    return told | {"waiting": f"{doing} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
 
 
 def is_of_light_digits(trained: Any) -> bool:

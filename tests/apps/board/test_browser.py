@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,12 +18,18 @@ from typing import Any
 import numpy as np
 import pytest
 from entries import entry
+from photo_runs import run_of_photos
 from PIL import Image, ImageDraw
 from processes import spec_text
+from starlette.testclient import TestClient
+from tiny_backbone import install
 
-from gossip.apps.board.app import PAGE
+from gossip.apps.board.access import HEADER
+from gossip.apps.board.app import PAGE, application
+from gossip.apps.board.mistakes import examined
 from gossip.apps.board.models import for_browser
 from gossip.apps.directory.page import page as directory_page
+from gossip.backbones import weights
 from gossip.models import portable
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
@@ -298,6 +305,45 @@ def test_what_a_model_gets_wrong(runs: Path, browser: Any, tmp_path: Path) -> No
             drawn = "canvas => canvas.getContext('2d').getImageData(5, 5, 1, 1).data[1]"
             assert page.locator(".pictures canvas").first.evaluate(drawn) == 99
     shutil.rmtree(run.path)
+
+
+def test_a_model_with_a_backbone(browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The page asks again while the weights are loading, and then agrees with predict. Mistakes show real photos."""
+    install(monkeypatch, tmp_path)
+    run = run_of_photos(tmp_path)
+    client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
+    client.get("/?key=key")
+
+    def answer(route: Any) -> None:  # in this process, which alone has the backbone
+        asked = route.request
+        if "api/live" in asked.url:
+            return route.abort()
+        if "api/mistakes" in asked.url:
+            return route.fulfill(json=examined(run.path))
+        found = client.request(asked.method, asked.url, content=asked.post_data_buffer, headers={HEADER: "1"})
+        return route.fulfill(body=found.content, content_type=found.headers["content-type"])
+
+    page = browser.new_context(accept_downloads=True).new_page()
+    page.route("http://localhost:7780/**", answer)
+    page.goto("http://localhost:7780/#/run?id=run")
+    red, green = page.wait_for_selector(".pictures canvas").evaluate(
+        "canvas => [...canvas.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 2)]"
+    )
+    assert page.inner_text(".pictures figure b") == "green" and green > 2 * red
+    page.click("text=Try its model on a photo")
+    page.wait_for_selector("text=Drop a photo here")
+    may_load, tensors = threading.Event(), weights.tensors
+    monkeypatch.setattr(weights, "tensors", lambda backbone: may_load.wait(60) and tensors(backbone))
+    photo = tmp_path / "photos" / "blue" / "0-1.jpg"
+    page.set_input_files("input[type=file]", {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": photo.read_bytes()})
+    page.wait_for_selector("text=Loading the backbone tiny")
+    may_load.set()
+    told = open_model(run.path).predict(photo)[1].max()
+    assert page.wait_for_selector(".guess").inner_text().split("\n") == ["blue", f"{100 * told:.0f} %"]
+    (tmp_path / "draw.html").write_bytes(client.get("/draw.html?id=run").content)
+    page.goto((tmp_path / "draw.html").as_uri())
+    page.set_input_files("input[type=file]", photo)
+    page.wait_for_selector("text=does not contain the pretrained network")
 
 
 def test_a_model_of_a_table_is_no_canvas(runs: Path, browser: Any, tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ const inOrderOfUse = (runs) => [...runs.filter((run) => !run.is_of_table), ...ru
 /** What each model reads of a picture file: the server prepares it, as gossip predict does. */
 async function seen(file, models) {
   const found = await ask(`api/picture?${query(models.map(({id}) => ["id", id]))}`, file);
-  return models.map(({id}) => found[id].error ? new Error(found[id].error)
-    : Uint8ClampedArray.from(atob(found[id].pixels), (letter) => letter.charCodeAt(0)));
+  return models.map(({id}) => found[id]).map(({error, pixels, features, waiting}) => error ? new Error(error)
+    : Object.assign(Uint8ClampedArray.from(atob(pixels), (letter) => letter.charCodeAt(0)), {features, waiting}));
 }
 
 async function drawView(view, given) {

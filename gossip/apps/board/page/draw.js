@@ -7,15 +7,21 @@ const Draw = {
   SLOW_MS: 30, // a model that takes longer is asked at the end of a stroke only
   COLUMNS_MAX: 200, // of a table, that a person may want to fill in
   HINT: "Draw here, or drop a picture. The arrow keys draw too; with Shift they only move the pen.",
+  RETRY_MS: 1000, // until the board is asked again, while it loads a backbone
+  PHOTO_HINT: "Drop a photo here, or open one.",
+  NO_DRAWING: "It classifies photos, not drawings: drop one, or open one.",
+  NO_BACKBONE: "This page does not contain the pretrained network that this model needs. Use the board, or gossip predict.",
   ROW_HINT: "Enter the numbers of a row. What is left empty counts as missing.",
   ODD: "This browser cannot read that file as gossip does. The board can, and so can gossip predict.",
 
-  hint: (models) => [models.some(Draw.isOfPictures) ? Draw.HINT : "", models.some((model) => model.is_of_table) ? Draw.ROW_HINT : ""].filter(Boolean).join(" "),
+  hint: (models) => [Draw.padHint(models.filter(Draw.isOfPictures)), models.some((model) => model.is_of_table) ? Draw.ROW_HINT : ""].filter(Boolean).join(" "),
+  padHint: (models) => !models.length ? "" : models.every((model) => model.backbone) ? Draw.PHOTO_HINT : Draw.HINT,
   isOfPictures: (model) => !model.is_of_table && [1, 3].includes(model.shape[2]),
 
   /**
    * models: as the server sends them. read(file, models): what each of them reads of a picture file, an array of pixels
-   * or an Error; by default this browser finds it out. Returns `use`, for other models to classify the same picture.
+   * or an Error; by default this browser finds it out. For a model with a backbone, the array also has `features`, or
+   * `waiting`: why there are none yet. Returns `use`, for other models to classify the same picture.
    */
   show(place, models, read = Draw.read) {
     const pad = Draw.pad(), answers = document.createElement("div"), rows = document.createElement("div"), desk = document.createElement("div");
@@ -45,8 +51,9 @@ const Draw = {
       if (!isDrawn) return;
       const began = performance.now(), rgba = given ? null : context.getImageData(0, 0, Draw.SIDE, Draw.SIDE);
       answers.replaceChildren(...networks.map(([model, network], at) => {
-        const pixels = given ? given[at] : Picture.input(rgba, model);
-        return pixels instanceof Error ? Draw.card(model, pixels.message) : Draw.answer(model, network(pixels), pixels);
+        if (model.backbone && !given) return Draw.card(model, Draw.NO_DRAWING);
+        const pixels = given ? given[at] : Picture.input(rgba, model), said = pixels instanceof Error ? pixels.message : pixels.waiting;
+        return said ? Draw.card(model, said) : Draw.answer(model, network(pixels.features || pixels), pixels);
       }));
       took = performance.now() - began;
     };
@@ -55,11 +62,13 @@ const Draw = {
       if (turn !== turns) return; // somebody draws again, or has dropped another one
       [given, isDrawn] = [networks.map((_, at) => seen instanceof Error ? seen : seen[at]), true];
       given.file = picture;
+      if (given.some((pixels) => pixels.waiting)) setTimeout(() => turn === turns && place.isConnected && classify(picture), Draw.RETRY_MS);
       guess();
     };
     const use = (others) => {
       networks = others.filter(Draw.isOfPictures).map((model) => [model, Network.open(model)]);
       took = 0;
+      pad.setAttribute("aria-label", Draw.padHint(networks.map(([model]) => model)) || Draw.HINT);
       desk.replaceChildren(...(networks.length ? [left, answers] : []));
       Draw.keep(rows, others.filter((model) => model.is_of_table));
       if (given) classify(given.file);
@@ -116,7 +125,6 @@ const Draw = {
     const pad = document.createElement("canvas");
     [pad.width, pad.height, pad.className, pad.tabIndex] = [Draw.SIDE, Draw.SIDE, "pad", 0];
     pad.setAttribute("role", "application");
-    pad.setAttribute("aria-label", Draw.HINT);
     return pad;
   },
 
@@ -150,7 +158,7 @@ const Draw = {
     const context = new OffscreenCanvas(image.width, image.height).getContext("2d");
     context.drawImage(image, 0, 0);
     const rgba = context.getImageData(0, 0, image.width, image.height);
-    return models.map((model) => Picture.input(rgba, model));
+    return models.map((model) => model.backbone ? new Error(Draw.NO_BACKBONE) : Picture.input(rgba, model));
   },
 
   card(model, ...children) {
@@ -178,9 +186,9 @@ const Draw = {
     return row;
   },
 
-  seen({shape: [height, width, channels]}, pixels) {
+  seen({backbone, shape: [height, width, channels]}, pixels) {
     const seen = document.createElement("canvas");
-    [seen.width, seen.height, seen.className, seen.title] = [width, height, "seen", "what the model reads"];
+    [seen.width, seen.height, seen.className, seen.title] = [width, height, backbone ? "seen photo" : "seen", "what the model reads"];
     Draw.put(seen.getContext("2d"), {data: pixels, width, height, channels});
     return seen;
   },

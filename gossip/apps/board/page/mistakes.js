@@ -29,7 +29,8 @@ function wrong(found) {
   if (!found.mistakes.length) return [summary];
   return [summary, element("div.wrong", {},
     element("div", {}, element("h3", {}, "Confused classes"), element("div.scroll", {}, found.confusion ? confusion(found) : pairs(found))),
-    element("div", {}, element("h3", {}, "Surest mistakes"), found.is_of_table ? rows(found) : pictures(found)))];
+    element("div", {}, element("h3", {}, "Surest mistakes"), found.no_pictures ? element("p.soft", {}, found.no_pictures) : "",
+      found.is_of_table || found.no_pictures ? rows(found) : pictures(found)))];
 }
 
 /** Where the samples above are only this member's: what all members have counted. */
@@ -58,9 +59,9 @@ function confusion({classes, confusion: counts}) {
 const pairs = (found) => element("table.pairs.left", {}, found.pairs.map(([label, answer, count, total]) => element("tr", {},
   element("td", {}, element("b", {}, label), " taken for ", element("b", {}, answer)), element("td", {}, `${count} of ${total}`))));
 
-function pictures({mistakes, shape: [height, width, channels]}) {
+function pictures({mistakes, backbone, shape: [height, width, channels]}) {
   return element("div.pictures", {}, mistakes.map((mistake) => {
-    const canvas = element("canvas", {width, height, role: "img", "aria-label": `${mistake.name}: ${mistake.class}`});
+    const canvas = element(backbone ? "canvas.photo" : "canvas", {width, height, role: "img", "aria-label": `${mistake.name}: ${mistake.class}`});
     const data = Uint8Array.from(atob(mistake.pixels), (letter) => letter.charCodeAt(0));
     Draw.put(canvas.getContext("2d"), {data, width, height, channels});
     return element("figure", {title: mistake.name}, canvas, element("div", {}, element("b", {}, mistake.class)),
@@ -69,9 +70,9 @@ function pictures({mistakes, shape: [height, width, channels]}) {
   }));
 }
 
-/** Of a table, each with the values that mislead the model. */
-const rows = ({mistakes}) => element("div.scroll", {}, element("table.left", {},
-  element("tr", {}, ["row", "is", "taken for", "sure"].map((head) => element("th", {}, head))),
+/** Of a table, each with the values that mislead the model; or of photos that are not on this machine. */
+const rows = ({mistakes, backbone}) => element("div.scroll", {}, element("table.left", {},
+  element("tr", {}, [backbone ? "photo" : "row", "is", "taken for", "sure"].map((head) => element("th", {}, head))),
   mistakes.map((mistake) => {
     const values = Object.entries(mistake.values).map(([name, value]) => `${name} = ${value}`).join(", ");
     return element("tr", {}, element("td.name", {}, mistake.name, values ? element("div.soft", {}, `misled by ${values}`) : ""),

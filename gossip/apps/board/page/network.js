@@ -2,13 +2,13 @@
 // Runs a trained model in the browser. Values lie row by row, column by column, channel by channel, as in gossip/models.
 
 const Network = {
-  /** model: as the server sends it. Returns a function from pixels (0 to 255) to the probability of each class. */
+  /** model: as the server sends it. Returns a function from pixels (0 to 255), or a backbone's features, to the probability of each class. */
   open(model) {
     const bytes = Uint8Array.from(atob(model.numbers), (letter) => letter.charCodeAt(0));
     const x = model.bits === 32 ? new Float32Array(bytes.buffer) : Network.fromHalf(new Uint16Array(bytes.buffer));
     return (pixels) => {
-      const channels = model.shape[2], marks = {};
-      let values = Float32Array.from(pixels, (value, at) => (value / 255 - model.mean[at % channels]) / model.std[at % channels]);
+      const channels = model.mean.length, white = model.backbone ? 1 : 255, marks = {};
+      let values = Float32Array.from(pixels, (value, at) => (value / white - model.mean[at % channels]) / model.std[at % channels]);
       for (const layer of model.layers) values = Network[layer.kind](layer, values, x, marks);
       const most = Math.max(...values), powers = Array.from(values, (value) => Math.exp(value - most));
       const total = powers.reduce((a, b) => a + b, 0);

@@ -112,7 +112,7 @@ async function runView(view, given) {
     };
     return element("section", {}, run.spec ? [element("h2", {}, "Experiment"), element("pre.card", {tabindex: "0"}, run.spec)] : "",
       element("div.row", {}, element("button", {onclick: load}, "Show logs"),
-        run.has_model ? element("a", {href: `#/draw?${query({id})}`}, run.is_of_table ? "Try its model on a row" : "Draw something for its model") : ""), logs);
+        run.has_model ? element("a", {href: `#/draw?${query({id})}`}, run.is_of_table ? "Try its model on a row" : run.backbone ? "Try its model on a photo" : "Draw something for its model") : ""), logs);
   }
 
   /** Listens for updates only while the page is visible: browsers open six connections to a server at most, all tabs together. */

@@ -1,0 +1,46 @@
+"""Keeps the backbones that the board has loaded for dropped pictures. No request waits for a download."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future, wait
+
+from gossip.backbones.catalog import Backbone
+from gossip.backbones.extractor import Extractor
+from gossip.errors import DataError, GossipError
+
+WAIT_S = 1.0  # enough to read weights from the disk; after that the page says what it waits for, and asks again
+
+
+class Extractors:
+    """One extractor for each backbone, loaded in a thread of its own. Safe to use from several threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._loading: dict[Backbone, Future[Extractor]] = {}
+
+    def loaded(self, backbone: Backbone) -> Extractor | None:
+        """The extractor; None while it is being loaded. Raises GossipError if that failed; a later call retries."""
+        with self._lock:
+            future = self._loading.get(backbone)
+            if future is None:
+                future = self._loading[backbone] = Future()
+                # A daemon, unlike a pool's thread, does not keep the board from ending during a download.
+                threading.Thread(target=_load, args=(backbone, future), name="backbone", daemon=True).start()
+        if not wait([future], WAIT_S).done:
+            return None
+        with self._lock:
+            if future.exception() and self._loading.get(backbone) is future:
+                del self._loading[backbone]
+        return future.result()
+
+
+def _load(backbone: Backbone, future: Future[Extractor]) -> None:
+    try:
+        extractor = Extractor(backbone)
+        extractor.load()
+        future.set_result(extractor)
+    except GossipError as error:
+        future.set_exception(error)
+    except Exception as error:  # too little memory, say; the page would wait for ever
+        future.set_exception(DataError(f"the backbone {backbone.name} cannot be loaded ({error!r})"))

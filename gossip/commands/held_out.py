@@ -1,0 +1,119 @@
+"""Finds the samples on which `gossip eval` tries a model: from its run, --recipe and --data-dir."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from gossip.commands.data import preparing
+from gossip.data.recipes import Recipe, find_recipe
+from gossip.data.sources.recognising import is_table
+from gossip.data.store import Dataset, load_dataset
+from gossip.errors import DataError, SpecError
+from gossip.runs.held_out_photos import Previews, are_new_photos, held_out_photos, previews_of, with_features
+from gossip.runs.labelled_table import held_out_table
+from gossip.runs.trained_model import TrainedModel
+from gossip.spec.members_data import Own, in_form
+
+NAMES_SHOWN = 5
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOut:
+    """Samples as a model's layers read them, labelled by its classes. notes: lines that say which samples count.
+
+    previews: None where the samples are no features of photos. of_all: where only a part of the given photos counts,
+    the accuracy and the number of all.
+    """
+
+    dataset: Dataset
+    notes: Sequence[str] = ()
+    previews: Previews | None = None
+    of_all: dict[str, Any] | None = None
+
+
+def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: str) -> HeldOut:
+    """name: the model's, for errors. data_dir, recipe_name: "" where they were not given. Raises GossipError."""
+    recipe, given = find_recipe(recipe_name) if recipe_name else trained.recipe, Path(data_dir).expanduser()
+    is_of_members = recipe is not None and recipe.is_own
+    if trained.backbone and data_dir and not recipe_name and not is_of_members and are_new_photos(given, recipe):
+        with preparing("computing features") as report:
+            dataset, previews, notes = held_out_photos(given, trained, report)
+        return HeldOut(dataset, notes, previews)
+    if recipe is None:
+        raise SpecError(f"{name}: does not say what it was trained on; choose a data set with --recipe")
+    _refuse_another_kind(trained, name, recipe)
+    if is_of_members and data_dir:
+        found = _of_member(trained, recipe, given)
+    elif data_dir and is_table(given):
+        dataset, odd = held_out_table(given, trained, recipe)
+        found = HeldOut(dataset, [f"all rows of {given.name} count, also any that the model was trained on", *odd])
+    else:
+        folder = data_dir or trained.data_dir
+        dataset = load_dataset(recipe, folder, parts=("test",))
+        found = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
+    if trained.backbone and not recipe.backbone:
+        with preparing("computing features") as report:
+            dataset, previews = with_features(found.dataset, trained, report)
+        found = replace(found, dataset=dataset, previews=previews)
+    labels = _by_name(found.dataset.test_labels, recipe, trained)
+    return replace(found, dataset=replace(found.dataset, test_labels=labels))
+
+
+def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
+    """Anybody's data, for the model of a swarm whose members each have their own."""
+    with preparing() as report:
+        prepared = in_form(Own(data=given, report=report), recipe)
+    folder = str(prepared.folder)
+    dataset = load_dataset(recipe, folder, parts=("train", "test") if recipe.backbone else ("test",))
+    notes = [f"{given.name} may be a member's data, so only the part that a member holds out counts"]
+    if not recipe.backbone:
+        with suppress(DataError):  # only remarks are missing then
+            notes += held_out_table(given, trained, recipe)[1] if is_table(given) else []
+        return HeldOut(dataset, notes)
+    labels = _by_name(np.concatenate([dataset.train_labels, dataset.test_labels]), recipe, trained)
+    accuracy = trained.evaluate(np.concatenate([dataset.train_images, dataset.test_images]), labels).accuracy
+    of_all = {"accuracy": accuracy, "samples": len(labels)}
+    return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset), of_all)
+
+
+def _by_name(labels: np.ndarray, recipe: Recipe, trained: TrainedModel) -> np.ndarray:
+    """The recipe's labels as indices into the model's classes, whatever their order."""
+    return np.take(np.array([trained.classes.index(each) for each in recipe.classes], np.uint16), labels)
+
+
+def _refuse_another_kind(trained: TrainedModel, name: str, recipe: Recipe) -> None:
+    """Raises SpecError where the model cannot read the recipe's samples, or has other classes."""
+    advice, found = "choose another with --recipe", trained.found
+    are_pictures = recipe.dtype == "uint8" and recipe.shape[0] > 1 and recipe.shape[2] in (1, 3)
+    if not (trained.backbone and are_pictures):  # pictures of any size become its features
+        if found.backbone_sha256 != (recipe.backbone_sha256 or ""):
+            ours, theirs = (
+                f"the backbone {each}" if each else "no backbone" for each in (found.backbone, recipe.backbone)
+            )
+            other = " with other weights" * (ours == theirs)
+            raise SpecError(f"{name}: the model has {ours}, recipe {recipe.name} is for {theirs}{other}; {advice}")
+        given, expected = (recipe.shape, len(recipe.classes)), (found.shape, len(found.classes))
+        if recipe.shape != found.shape or (given != expected and not trained.backbone):
+            raise SpecError(
+                f"{name}: the model is for {_images(*expected)}, recipe {recipe.name} has {_images(*given)}; {advice}"
+            )
+    if sorted(recipe.classes) != sorted(trained.classes):
+        raise SpecError(
+            f"{name}: the model knows the classes {_names(trained.classes)}, recipe {recipe.name} has "
+            f"{_names(recipe.classes)}; {advice}"
+        )
+
+
+def _images(shape: tuple[int, int, int], classes: int) -> str:
+    return f"images of {'x'.join(map(str, shape))} in {classes} classes"
+
+
+def _names(classes: tuple[str, ...]) -> str:
+    """The first few, for an error message."""
+    return ", ".join(classes[:NAMES_SHOWN]) + (" ..." if len(classes) > NAMES_SHOWN else "")

@@ -1,0 +1,72 @@
+"""Reads what a program gives a model with a backbone: files, arrays of any size, or the features themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones.extractor import Extractor, Photo
+from gossip.data.sources.arrays import as_pixels
+from gossip.errors import DataError
+
+CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
+WIDTHS_MAX = 8  # heights. A wider matrix is no grey photo, but rows of numbers or flattened images
+LENGTH_TOLERANCE = 0.01  # of features, whose length is 1; enough for those that were stored as float16
+
+
+def as_features(given: Any, extractor: Extractor) -> NDArray[np.float32]:
+    """float32[n, 1, features, 1] of one photo or many, as `TrainedModel.predict` takes them. Raises DataError."""
+    if hasattr(given, "__array__"):
+        given = np.asarray(given)
+        if _are_features(given, extractor.backbone.features):
+            return np.ascontiguousarray(given, np.float32).reshape(len(np.atleast_2d(given)), 1, -1, 1)
+    return extractor.features_of_all(_photos(given))
+
+
+def _are_features(values: NDArray[Any], count: int) -> bool:
+    """Whether an array holds features and not pixels. count: for each photo. Raises DataError for unusable ones."""
+    if values.dtype.kind != "f" or not values.size:
+        return False
+    if values.shape[-3::2] == (1, 1) and values.ndim in (3, 4):
+        if values.shape[-2] != count or not np.isfinite(values).all():
+            raise DataError(f"features: {list(values.shape)}, expected [n, 1, {count}, 1], and only finite numbers")
+        return True
+    if values.ndim > 2 or values.shape[-1:] != (count,):
+        return False
+    lengths = np.linalg.norm(values.astype(np.float32, copy=False), axis=-1)  # a grey photo may be as wide
+    return bool((abs(lengths - 1) < LENGTH_TOLERANCE).all())
+
+
+def _photos(given: Any) -> Sequence[Photo]:
+    if isinstance(given, str | Path | bytes):
+        return [given]
+    if isinstance(given, np.ndarray) and given.dtype.kind in "OU":  # paths, or images of different sizes
+        given = [*np.atleast_1d(given)]
+    if isinstance(given, np.ndarray):
+        is_one = given.ndim <= 2 or (given.ndim == 3 and given.shape[2] in CHANNELS)
+        return [_photo(given, "images")] if is_one else [*as_pixels(given, "images")]
+    if not isinstance(given, Sequence) or not given:
+        what = "none" if isinstance(given, Sequence) else f"a {type(given).__name__}"
+        raise DataError(f"images: {what}; expected a picture file or an array of pixels, or a list of them")
+    return [_photo(each, f"images[{number}]") for number, each in enumerate(given)]
+
+
+def _photo(given: Any, name: str) -> Photo:
+    if isinstance(given, str | Path | bytes):
+        return given
+    if not hasattr(given, "__array__"):
+        raise DataError(f"{name}: a {type(given).__name__}; expected a picture file or an array of pixels")
+    values = np.asarray(given)
+    is_grey = values.ndim == 2 and values.shape[1] <= WIDTHS_MAX * values.shape[0]
+    is_coloured = values.ndim == 3 and (values.shape[2] in CHANNELS or values.shape[0] in CHANNELS)
+    if not values.size or not (is_grey or is_coloured):
+        raise DataError(
+            f"{name}: {values.dtype}{list(values.shape)}, expected the pixels of a photo: [height, width] or "
+            "[height, width, channels]"
+        )
+    pixels: NDArray[np.uint8] = as_pixels(values[np.newaxis], name)[0]
+    return pixels

@@ -1,0 +1,94 @@
+"""The samples on which a model with a backbone is evaluated, as features, and the photos that they were computed of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.class_names import same_class
+from gossip.data.images import Shape, read_image
+from gossip.data.previews import previews_beside
+from gossip.data.recipes import Recipe
+from gossip.data.sources.opening import is_own_data, open_source
+from gossip.data.sources.preparing import Report
+from gossip.data.sources.source import Pixels, Reader
+from gossip.data.store import Dataset, find_here
+from gossip.errors import DataError
+from gossip.runs.many_photos import cached_features, read_all
+from gossip.runs.trained_model import TrainedModel
+from gossip.spec.own_data import is_prepared
+
+NO_PHOTOS = "photos cannot be shown, because this machine has only their features; the one that prepared them can"
+CLASSES_SHOWN = 20
+
+Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
+"""Gives a held-out photo by its number, in this shape; None where this machine does not have it."""
+
+
+def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
+    """The previews beside prepared features. dataset: as loaded with this recipe and data_dir."""
+    found = find_here(recipe, recipe.files[0], data_dir) if recipe.files else None
+    # Without names, some chunks are missing or the folder's notes are of other data: the numbers would not match.
+    jpeg_of = previews_beside(found[1].parent if found else Path(data_dir).expanduser()) if dataset.test_names else None
+
+    def preview(number: int, shape: Shape) -> NDArray[np.uint8] | None:
+        try:
+            return read_image(jpeg, shape, fit="photo") if jpeg_of and (jpeg := jpeg_of(number)) else None
+        except DataError:
+            return None
+
+    return preview
+
+
+def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
+    """Whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
+    if is_prepared(path) or not is_own_data(path):
+        return False
+    found = find_here(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None
+    return found is None or not found[1].is_relative_to(path)
+
+
+def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews, list[str]]:
+    """(the photos as held-out samples, labelled by the model's classes; their previews; lines for the user).
+
+    All photos count, unless the data have a test part. Raises DataError.
+    """
+    source = open_source(path, classes=trained.classes)
+    if source.columns or source.dtype != "uint8":
+        raise DataError(f"{path}: a table, but the model was trained on photos; expected a folder for each class")
+    tested = [number for number, item in enumerate(source.items) if item.is_held_out]
+    chosen = tested or range(len(source.items))
+    names = {label: same_class(label, trained.classes) for label in source.classes}
+    kept = [number for number in chosen if names[source.items[number].label]]
+    if not kept:
+        given, expected = (", ".join(each[:CLASSES_SHOWN]) for each in (source.classes, trained.classes))
+        raise DataError(f"{path}: has the classes {given}; expected some of {expected}")
+    others = (label for number in chosen if not names[label := source.items[number].label])
+    source.odd.add("photos of classes that the model does not know, left out", *others)
+    features = cached_features(source.reader, trained.extractor)
+    found = dict(zip(kept, read_all(lambda at: features(kept[at]), len(kept), report), strict=True))
+    samples = {number: each for number, each in found.items() if not isinstance(each, str)}
+    if not samples:
+        raise DataError(f"{path}: none of its photos can be read; {found[kept[0]]}")
+    source.odd.add("pictures that cannot be read, left out", *(source.items[n].name for n in kept if n not in samples))
+    items, images = [source.items[number] for number in samples], np.stack([*samples.values()])
+    labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
+    dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))
+    counted = f"the photos in the test part of {path}" if tested else f"all photos in {path}"
+    lines = [f"{counted} count, also any that the model was trained on", *source.odd.lines()]
+    return dataset, _previews_from(source.reader, [*samples]), lines
+
+
+def with_features(dataset: Dataset, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews]:
+    """(a data set of pixels, with the model's features for its held-out images; their previews). Raises DataError."""
+    reader, count = Pixels(dataset.test_images), len(dataset.test_images)
+    features = np.stack([*read_all(cached_features(reader, trained.extractor), count, report)])
+    return replace(dataset, test_images=features), _previews_from(reader, range(count))
+
+
+def _previews_from(reader: Reader, numbers: list[int] | range) -> Previews:
+    return lambda sample, shape: np.asarray(reader.pixels(numbers[sample], shape, "photo"), np.uint8)

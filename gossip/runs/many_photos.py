@@ -1,0 +1,63 @@
+"""Reads many photos for a trained model: on all cores, a few at a time, and past those that cannot be read."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.backbones.cache import FeatureCache
+from gossip.backbones.extractor import Extractor
+from gossip.data.chunks import Inputs
+from gossip.data.sources.preparing import Report
+from gossip.data.sources.source import Reader
+from gossip.errors import DataError
+from gossip.util.limits import available_cores
+
+AHEAD = 8  # photos for each core that are begun before the caller takes the next; so one large file stalls no core
+
+
+def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
+    """read(0) to read(count - 1), in this order; in place of each DataError its message."""
+
+    def attempt(number: int) -> Inputs | str:
+        try:
+            return read(number)
+        except DataError as error:
+            return str(error)
+
+    cores = available_cores()
+    pool, coming = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
+    try:
+        for done in range(count):
+            while len(coming) < min(AHEAD * cores, count - done):
+                coming.append(pool.submit(attempt, done + len(coming)))
+            sample = coming.popleft().result()
+            report(done + 1, count)
+            yield sample
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDArray[np.float32]]:
+    """A function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
+
+    The features are cached, so an interrupted command goes on where it stopped.
+    """
+    extractor.load()  # now, or its error would be taken for each photo's
+    cache = FeatureCache(extractor.backbone)
+
+    def features(number: int) -> NDArray[np.float32]:
+        content = photos.content(number)
+        found = cache.get(content)
+        if found is None:
+            found = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
+            with suppress(OSError):  # a full or read-only disk only costs time
+                cache.put(content, found)
+        return found
+
+    return features

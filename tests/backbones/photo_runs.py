@@ -1,0 +1,26 @@
+"""A run of photos with the tiny backbone, whose model is set by hand."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from tiny_backbone import COLOURS, TINY, write_photos
+
+from gossip.backbones.extractor import Extractor
+from gossip.runs import RunFolder
+from gossip.spec import Experiment
+from gossip.spec.own_data import experiment_for
+from gossip.training.building import model_of
+
+
+def run_of_photos(folder: Path, experiment: Experiment | None = None) -> RunFolder:
+    """folder/run, by default of folder/photos. Its model knows red and blue, and takes all green photos for others."""
+    changes = {"model.layers": ["dense classes"]}
+    wanted = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
+    plain = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in wanted.recipe.classes]
+    rows = Extractor(TINY).features_of_all(plain).reshape(len(plain), -1) * wanted.recipe.std[0] * 3
+    biases = [-100 if name == "green" else 0 for name in wanted.recipe.classes]
+    run = RunFolder.create(wanted, folder / "run")
+    run.save_model(model_of(wanted), np.concatenate([rows.ravel(), biases], dtype=np.float32), wanted)
+    return run
