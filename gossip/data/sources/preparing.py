@@ -40,7 +40,7 @@ from gossip.data.previews import SHAPE as PREVIEW_SHAPE
 from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.equal_rows import held_out_by_content
-from gossip.data.sources.source import Reader, Source
+from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, cause
 from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_cores
@@ -171,14 +171,13 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         journal.remove()
         for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
             half_written.unlink()
-    recipe = recipe_of(manifest, content, name, planned.options)
-    if photos := planned.source.photos:
-        return msgspec.structs.replace(recipe, backbone=photos.backbone, backbone_sha256=photos.backbone_sha256)
-    return recipe
+    return recipe_of(manifest, content, name, planned.options, planned.source.photos)
 
 
-def recipe_of(manifest: Manifest, content: bytes, name: str, options: ImageOptions) -> Recipe:
-    """The recipe of a prepared data set. content: its manifest's."""
+def recipe_of(
+    manifest: Manifest, content: bytes, name: str, options: ImageOptions, photos: Photos | None = None
+) -> Recipe:
+    """The recipe of a prepared data set. content: its manifest's. photos: where its samples are their features."""
     mean, std = options.normalisation or (manifest.mean, manifest.std)
     listed = RecipeFile(role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
     of_pixels: Format = "cropped-chunks" if options.fit == "crop" else "chunks"
@@ -193,6 +192,8 @@ def recipe_of(manifest: Manifest, content: bytes, name: str, options: ImageOptio
         test_samples=manifest.samples("test"),
         seed=options.seed,
         files=(listed,),
+        backbone=photos.backbone if photos else msgspec.UNSET,
+        backbone_sha256=photos.backbone_sha256 if photos else msgspec.UNSET,
     )
 
 
