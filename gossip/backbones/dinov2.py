@@ -9,9 +9,9 @@ from gossip.backbones.dinov2_weights import EPSILON, GRID, HEADS, PATCH, Block, 
 from gossip.backbones.kernels.activations import GELU, LINEAR
 from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
 from gossip.backbones.kernels.dense import PANEL, Dense
+from gossip.backbones.kernels.layers import Floats, Layer, Tensors, check_pixels
 from gossip.backbones.kernels.transformer import attend, layer_norm
 from gossip.backbones.kernels.windows import FirstConvolution
-from gossip.backbones.layers import Floats, Layer, Tensors, check_pixels
 
 SIDE = GRID * PATCH
 

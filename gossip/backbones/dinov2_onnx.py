@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from gossip.backbones.dinov2_weights import EPSILON, HEADS, PATCH, Block, prepare
-from gossip.backbones.layers import Layer, Tensors
+from gossip.backbones.kernels.layers import Layer, Tensors
 from gossip.backbones.onnx_graph import Graph
 
 

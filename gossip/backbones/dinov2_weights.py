@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from gossip.backbones.layers import Floats, Layer, Tensors
+from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 
 PATCH = 14  # pixels on a side
 GRID = 16  # patches on a side

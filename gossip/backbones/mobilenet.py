@@ -11,8 +11,8 @@ from gossip.backbones.kernels.activations import HARD_SIGMOID, HARD_SWISH, RELU
 from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
 from gossip.backbones.kernels.dense import Dense, without_tiny
 from gossip.backbones.kernels.depthwise import SHAPES, average, depthwise, scale
+from gossip.backbones.kernels.layers import Floats, Tensors, check_pixels
 from gossip.backbones.kernels.windows import FirstConvolution
-from gossip.backbones.layers import Floats, Tensors, check_pixels
 from gossip.backbones.mobilenet_weights import Block, prepare
 
 SIDE = 224

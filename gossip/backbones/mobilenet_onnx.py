@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.backbones.layers import Layer, Tensors
+from gossip.backbones.kernels.layers import Layer, Tensors
 from gossip.backbones.mobilenet_weights import Block, prepare
 from gossip.backbones.onnx_graph import Graph
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from gossip.backbones.layers import Floats, Layer, Tensors
+from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 
 EPSILON = 1e-5  # of batch normalisation
 # (blocks, stride of the first one, whether the activation is hard-swish); all other sizes are those of the tensors.

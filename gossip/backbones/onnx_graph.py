@@ -17,7 +17,7 @@ import numpy as np
 from gossip import __version__
 from gossip.backbones import weights
 from gossip.backbones.catalog import Backbone
-from gossip.backbones.layers import MEAN, STD
+from gossip.backbones.kernels.layers import MEAN, STD
 from gossip.errors import MissingExtraError, SpecError
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from numpy.testing import assert_allclose
 from gossip.backbones.kernels import activations, compiling, depthwise, transformer
 from gossip.backbones.kernels.arrays import Scratch, aligned, with_padded_channels
 from gossip.backbones.kernels.dense import BAND, PANEL, Dense
+from gossip.backbones.kernels.layers import Layer, normalised
 from gossip.backbones.kernels.windows import FirstConvolution
-from gossip.backbones.layers import Layer, normalised
 from gossip.kernels import compiling as training_kernels
 
 FORMULAS = {

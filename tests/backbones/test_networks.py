@@ -15,7 +15,7 @@ from real_weights import real_weights as real_weights
 from gossip.backbones import weights
 from gossip.backbones.catalog import Backbone
 from gossip.backbones.extractor import Extractor
-from gossip.backbones.layers import check_pixels
+from gossip.backbones.kernels.layers import check_pixels
 
 # Table 1 of Howard et al. 2019: stride, hard-swish, squeeze-and-excitation, residual. The first is timm's block name.
 MOBILENET = """

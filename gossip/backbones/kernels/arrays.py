@@ -7,7 +7,7 @@ import threading
 
 import numpy as np
 
-from gossip.backbones.layers import Floats
+from gossip.backbones.kernels.layers import Floats
 from gossip.kernels.lanes import LANES
 
 

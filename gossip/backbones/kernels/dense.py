@@ -7,7 +7,7 @@ import numpy as np
 from gossip.backbones.kernels.activations import LINEAR, activate
 from gossip.backbones.kernels.arrays import aligned, with_padded_channels
 from gossip.backbones.kernels.compiling import kernel
-from gossip.backbones.layers import Floats, Layer
+from gossip.backbones.kernels.layers import Floats, Layer
 from gossip.kernels.lanes import LANES, add, ahead, at, load, prefetch, store
 from gossip.kernels.tile import ADD, PLAIN, ROWS, VECTORS, ZEROS, multiply
 

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from gossip.backbones.kernels.arrays import Scratch
 from gossip.backbones.kernels.compiling import kernel
 from gossip.backbones.kernels.dense import Dense
-from gossip.backbones.layers import Floats, Layer, normalised
+from gossip.backbones.kernels.layers import Floats, Layer, normalised
 from gossip.kernels.lanes import LANES, at, load, store
 
 _LEVELS = normalised(np.arange(256, dtype=np.uint8)[:, None])  # float32[256, 3]
