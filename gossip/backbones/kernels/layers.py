@@ -39,7 +39,7 @@ class Layer(NamedTuple):
 
 def normalised(pixels: NDArray[np.uint8]) -> Floats:
     """What a network reads, of uint8[..., 3]."""
-    return (pixels.astype(np.float32) / np.float32(255) - MEAN) / STD
+    return np.asarray((pixels / np.float32(255) - MEAN) / STD, np.float32)
 
 
 def check_pixels(pixels: NDArray[np.uint8], side: int) -> None:
