@@ -19,7 +19,8 @@ STEPS, EPOCHS, BATCH = 600, 20, 64  # steps of each node, or as many as these ep
 STEPS_PER_S = 50.0  # in a swarm; unlimited, a node makes thousands, and is done before it has met the others
 # What a node sends in STEPS steps, and for each parameter when it offers and answers once.
 BUDGET_BYTES, BYTES_PER_PARAMETER = 2.6e6, 0.8
-EVERY_STEPS_MIN = 2
+# The upper limit wins over the budget: every 25 steps, ten members with MobileNetV3 and 102 classes lost 6 points.
+EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
 # A class has 1 / classes of the gradient, so the rate grows with the classes and the decay falls. Higher rates let
 # members with one class each drift apart. With less decay, few photos do not overcome the random initial weights.
 RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
@@ -41,7 +42,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
         "weight_decay": float(f"{min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos):.2g}"),
         "warmup": 0.1,
     }
-    every_steps = min(max(EVERY_STEPS_MIN, math.ceil(STEPS / exchanges)), int(STEPS_PER_S))
+    every_steps = min(max(EVERY_STEPS_MIN, math.ceil(STEPS / exchanges)), EVERY_STEPS_MAX)
     return {
         "model": {"backbone": recipe.backbone, "backbone_sha256": recipe.backbone_sha256, "layers": ["dense classes"]},
         "train": train | ({"steps_per_s": STEPS_PER_S} if nodes > 1 else {}),
