@@ -38,9 +38,9 @@ from gossip.spec.own_data import preparation_of
 PARTS, NODES, PENALTIES = ("accuracy", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
 BEST, *_, FAST = BACKBONES
 PREPARE = (
-    "import pathlib, resource, sys; from gossip.spec.own_data import preparation_of; "
+    "import pathlib, sys; from gossip.spec.own_data import preparation_of; "
     "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
-    "print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)"
+    "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
 )
 
 
@@ -143,12 +143,12 @@ def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
 
 def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     found = {}
-    for each in (3, 30):
-        photos = copy(shuffled(data, seed)[:100], slice(each), folder / str(each))
+    for each in (10, 100):
+        photos = copy(shuffled(data, seed)[:each], slice(30), folder / str(each))
         env, began = with_weights_only(FAST, folder / f"cache{each}"), time.monotonic()
         peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST], env=env).split()[-1]
-        found[f"{100 * each} photos, seconds"] = time.monotonic() - began
-        found[f"{100 * each} photos, MB"] = int(peak_kb) / 1e3
+        found[f"{30 * each} photos, seconds"] = time.monotonic() - began
+        found[f"{30 * each} photos, MB"] = int(peak_kb) / 1e3
     return found
 
 
