@@ -97,8 +97,8 @@ $(TORCH): | $(ANALYSIS)
 
 # After the others, since two of pip at once get in each other's way.
 $(ANALYSIS): $(SOURCES) | $(DEV)
-	@echo "installing matplotlib, notebooks and a cloud for tests into .venv (about 350 MB, once) ..."
-	@$(PIP) --editable '.[analysis,clouds,browser]'
+	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
+	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]'
 	@touch $@
 
 # pip comes last, so a virtual environment cut short is made again.

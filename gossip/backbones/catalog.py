@@ -1,6 +1,7 @@
 """The backbones that gossip can run. Imports no numpy, because every command that reads an experiment imports it.
 
-To add one, add an entry to BACKBONES, and a module with a class that implements `extractor.Network`.
+To add one, add an entry to BACKBONES, and a module with a class that implements `extractor.Network`. For
+`gossip export` it also needs a graph: see `onnx_graph`.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     The input "images" is uint8[n, height, width, channels], with pixels from 0 to 255, which the model normalises
     itself. The output "logits" is float32[n, classes]. The names of the classes are in the metadata.
 
+    A model of photos includes its pretrained backbone. Give it the central square of each upright photo, resized to
+    the size that this command prints.
+
     The input of a model of a table is "rows", float32[n, columns]: numbers as they are in the table, which the model
     scales itself. The metadata names the columns.
 
@@ -36,11 +39,13 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     trained = open_model(model)
     found = replace(trained.found, columns=trained.columns)  # those of an older file are in the prepared data
     result = save_onnx(found, out)
-    name, sides = input_of(found)
-    kind = "float32" if found.columns else found.dtype
+    name, kind, sides = input_of(found)
     click.echo(
         f"wrote    {out}, {result['bytes']:,} bytes: {name} {kind}[n, {', '.join(map(str, sides))}] "
         f"-> logits float32[n, {len(found.classes)}]"
     )
+    if found.backbone:
+        click.echo(f"backbone {found.backbone}, included in the file")
+        click.echo(f"input    {result['preprocessing']}")
     if as_json:
         click.echo(strict_json(result))

@@ -7,9 +7,12 @@ The input of a table's model is "rows": float32[n, columns], the numbers as they
 missing; the graph scales them. Metadata: "columns", a list of (name, low, high) for the usual ranges, and "label".
 A model of other features takes "features": float32[n, height, width, channels].
 
+A model with a backbone contains it, and takes "images" too. Metadata: "backbone", "backbone_sha256", its
+"backbone_licence", and "preprocessing", which says how to make an image of a photo.
+
 Tensors in between are float32[n, channels, height, width], as ONNX requires; a vector has a height and width of 1. A
 dense layer counts the values of an image row by row, column by column, channel by channel, so the graph transposes an
-image before it flattens it. Only this module needs the onnx package.
+image before it flattens it. Only the export needs the onnx package.
 """
 
 from __future__ import annotations
@@ -20,61 +23,63 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gossip import __version__
-from gossip.errors import MissingExtraError, SpecError
+from gossip.backbones.catalog import find_backbone
+from gossip.backbones.onnx_graph import OPSET, Graph, add_backbone
+from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape
 from gossip.models.portable import PortableModel
 from gossip.util.atomic_files import write_atomically
 from gossip.util.table_scale import REACH, SHARE_MAX
 
 if TYPE_CHECKING:
-    from onnx import ModelProto, NodeProto, TensorProto
+    from onnx import ModelProto
 
-OPSET = 17  # of 2022: every program that reads ONNX today knows it
-IR_VERSION = 8
 EPSILON = 1e-5  # of every normalisation, as kernels/norm.py has it
 
 
 def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
-    """The model as an ONNX graph, checked. Raises MissingExtraError if onnx is not installed."""
-    try:
-        import onnx
-    except ModuleNotFoundError as error:
-        raise MissingExtraError(
-            "an export needs the onnx package, which is not installed: pip install 'gossip-sgd[onnx]'"
-        ) from error
-    from onnx import TensorProto, helper
+    """The model as an ONNX graph, checked.
 
-    graph = _Graph(found)
-    name_of_input, sides = input_of(found)
-    kind = TensorProto.FLOAT if found.columns or found.dtype == "float32" else TensorProto.UINT8
-    given = helper.make_tensor_value_info(name_of_input, kind, ["n", *sides])
-    logits = helper.make_tensor_value_info("logits", TensorProto.FLOAT, ["n", len(found.classes)])
-    model = helper.make_model(
-        helper.make_graph(graph.nodes, name, [given], [logits], graph.constants),
-        producer_name="gossip",
-        producer_version=__version__,
-        opset_imports=[helper.make_opsetid("", OPSET)],
-        ir_version=IR_VERSION,
-    )
+    Raises MissingExtraError if onnx is not installed. With a backbone: SpecError if it is unknown or has no graph,
+    WeightsError if its weights cannot be had.
+    """
+    model = _ModelGraph(found).finish(name, "logits", len(found.classes))
     layers = [layer.text for layer in found.layers]
     told = {"classes": json.dumps(found.classes), "layers": json.dumps(layers)}
     if found.columns:
         told |= {"columns": json.dumps(found.columns), "label": found.label}
-    helper.set_model_props(model, told)
-    onnx.checker.check_model(model, full_check=True)
+    if found.backbone:
+        told |= {
+            "backbone": found.backbone,
+            "backbone_sha256": found.backbone_sha256,
+            "backbone_licence": find_backbone(found.backbone).licence,
+            "preprocessing": preprocessing_of(found),
+        }
+        model.doc_string = f"A classifier of photos, on the backbone {found.backbone}. Input: {told['preprocessing']}."
+    for key, value in told.items():
+        model.metadata_props.add(key=key, value=value)
     return model
 
 
-def input_of(found: PortableModel) -> tuple[str, tuple[int, ...]]:
-    """(name, shape without n) of what the graph reads."""
+def input_of(found: PortableModel) -> tuple[str, str, tuple[int, ...]]:
+    """(name, dtype, shape without n) of what the graph reads. Raises SpecError for an unknown backbone."""
+    if found.backbone:
+        return "images", "uint8", find_backbone(found.backbone, found.backbone_sha256).shape
     if found.columns:
-        return "rows", (len(found.columns),)
-    return "features" if found.dtype == "float32" else "images", found.shape
+        return "rows", "float32", (len(found.columns),)
+    return "features" if found.dtype == "float32" else "images", found.dtype, found.shape
+
+
+def preprocessing_of(found: PortableModel) -> str:
+    """What a program does to a photo before the graph reads it, as `Extractor.pixels` does; "" without a backbone."""
+    if not found.backbone:
+        return ""
+    side = find_backbone(found.backbone).side
+    return f"turn the photo upright, crop its central square, resize that to {side}x{side} (bicubic); RGB from 0 to 255"
 
 
 def save_onnx(found: PortableModel, out: Path) -> dict[str, Any]:
-    """Write the file, and return a description of it for --json. Raises SpecError, MissingExtraError."""
+    """Write the file, and return a description of it for --json. Raises SpecError, and as `to_onnx` does."""
     model = to_onnx(found, out.stem)
     data = model.SerializeToString()
     try:
@@ -85,27 +90,28 @@ def save_onnx(found: PortableModel, out: Path) -> dict[str, Any]:
         "onnx": str(out),
         "bytes": len(data),
         "opset": OPSET,
-        "input": ["n", *input_of(found)[1]],
+        "input": ["n", *input_of(found)[2]],
         "classes": list(found.classes),
         "parameters": found.x.size,
+        "backbone": found.backbone,
+        "preprocessing": preprocessing_of(found),
     }
 
 
-class _Graph:
-    """A graph under construction. `_newest` is the tensor that the next node reads."""
+class _ModelGraph(Graph):
+    """A model's nodes, from its input to its last layer."""
 
     def __init__(self, found: PortableModel) -> None:
-        self.nodes: list[NodeProto] = []
-        self.constants: list[TensorProto] = []
+        super().__init__(*input_of(found))
         self._marked: dict[str, str] = {}
         self._parameters = found.parameters
-        self._newest, _ = input_of(found)
+        if found.backbone:
+            self._backbone(found)
         if found.columns:
             self._scale(found)
-        self._normalise(found)
+        self.normalise(found.mean, found.std, 255 if found.dtype == "uint8" else 1)
         for number, layer in enumerate(found.layers):
             self._add_layer(number, layer)
-        self._add("Flatten", output="logits", axis=1)
 
     def _add_layer(self, number: int, layer: Layer) -> None:
         own = {
@@ -120,121 +126,98 @@ class _Graph:
             case "conv":
                 self._conv(layer, own)
             case "maxpool":
-                self._add("MaxPool", **sides)
+                self.add("MaxPool", **sides)
             case "avgpool":
-                self._add("AveragePool", **sides)
+                self.add("AveragePool", **sides)
             case "batchnorm":
                 own["variance"] = np.maximum(own["variance"], 0)  # exchanges round it, perhaps to less than 0
-                texts = [self._constant(own[key]) for key in ("weight", "bias", "mean", "variance")]
-                self._add("BatchNormalization", *texts, epsilon=EPSILON)
+                texts = [self.constant(own[key]) for key in ("weight", "bias", "mean", "variance")]
+                self.add("BatchNormalization", *texts, epsilon=EPSILON)
             case "groupnorm":
                 self._groupnorm(layer, own)
             case "relu":
-                self._add("Relu")
+                self.add("Relu")
             case "mark":
-                self._marked[layer.name] = self._newest
+                self._marked[layer.name] = self.newest
             case "add":
-                self._add("Add", self._shortcut(layer))
+                self.add("Add", self._shortcut(layer))
 
     # -- Layers ----------------------------------------------------------------------------------------------
+
+    def _backbone(self, found: PortableModel) -> None:
+        backbone = find_backbone(found.backbone, found.backbone_sha256)
+        if found.shape != (1, backbone.features, 1):
+            raise SpecError(
+                f"the model's layers read {found.shape}, but its backbone {backbone.name} gives {backbone.features} "
+                "features; expected a model that gossip has trained"
+            )
+        add_backbone(self, backbone)
+        self.add("Reshape", self.integers(0, *found.shape))
 
     def _scale(self, found: PortableModel) -> None:
         """Rows of numbers as the images that gossip.data.sources.scaling makes of them."""
         height, width, _ = found.shape
         lows, highs = np.array([column[1:] for column in found.columns]).T
-        rows = self._newest
-        is_missing = self._add("IsNaN")
-        self._add("Sub", self._constant(lows.astype(np.float32)), read=rows)
-        shares = self._add("Div", self._constant((highs - lows).astype(np.float32)))
-        self._add("Where", self._scalar(0.5), shares, read=is_missing)
-        shares = self._add("Clip", self._scalar(-SHARE_MAX), self._scalar(SHARE_MAX))
-        inside = self._add("Clip", self._scalar(0), self._scalar(1))
+        rows = self.newest
+        is_missing = self.add("IsNaN")
+        self.add("Sub", self.constant(lows.astype(np.float32)), read=rows)
+        shares = self.add("Div", self.constant((highs - lows).astype(np.float32)))
+        self.add("Where", self.scalar(0.5), shares, read=is_missing)
+        shares = self.add("Clip", self.scalar(-SHARE_MAX), self.scalar(SHARE_MAX))
+        inside = self.add("Clip", self.scalar(0), self.scalar(1))
         if found.dtype == "uint8":
-            self._add("Mul", self._scalar(255))
-            self._add("Round")
+            self.add("Mul", self.scalar(255))
+            self.add("Round")
         else:
-            beyond = self._add("Sub", inside, read=shares)
-            self._add("Abs")
-            self._add("Div", self._scalar(REACH))
-            self._add("Div", self._add("Add", self._scalar(1)), read=beyond)
-            self._add("Add", inside)
+            beyond = self.add("Sub", inside, read=shares)
+            self.add("Abs")
+            self.add("Div", self.scalar(REACH))
+            self.add("Div", self.add("Add", self.scalar(1)), read=beyond)
+            self.add("Add", inside)
         if lacking := height * width - len(found.columns):
-            self._add("Pad", self._constant(np.array([0, 0, 0, lacking], np.int64)))
-        self._add("Reshape", self._constant(np.array([0, height, width, 1], np.int64)))
-
-    def _normalise(self, found: PortableModel) -> None:
-        """(pixel / 255 - mean) / std or (feature - mean) / std, as one product and one sum, as in the kernels."""
-        from onnx import TensorProto
-
-        mean, std = np.array(found.mean), np.array(found.std)
-        white = 255 if found.dtype == "uint8" else 1
-        self._add("Cast", to=TensorProto.FLOAT)
-        self._add("Mul", self._constant((1 / (white * std)).astype(np.float32)))
-        self._add("Add", self._constant((-mean / std).astype(np.float32)))
-        self._add("Transpose", perm=[0, 3, 1, 2])
+            self.add("Pad", self.integers(0, 0, 0, lacking))
+        self.add("Reshape", self.integers(0, height, width, 1))
 
     def _dense(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
         if not _is_vector(layer.input):
-            self._add("Transpose", perm=[0, 2, 3, 1])
-        self._add("Flatten", axis=1)
-        self._add("Gemm", self._constant(own["weight"]), self._constant(own["bias"]), transB=1)
+            self.add("Transpose", perm=[0, 2, 3, 1])
+        self.add("Flatten", axis=1)
+        self.add("Gemm", self.constant(own["weight"]), self.constant(own["bias"]), transB=1)
         self._reshape(layer.output)
 
     def _conv(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
         """Weights change from (filters, rows, columns, channels) to (filters, channels, rows, columns)."""
-        constants = [self._constant(own["weight"].transpose(0, 3, 1, 2))]
+        constants = [self.constant(own["weight"].transpose(0, 3, 1, 2))]
         if "bias" in own:
-            constants.append(self._constant(own["bias"]))
+            constants.append(self.constant(own["bias"]))
         sides: dict[str, Any] = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.stride] * 2}
-        self._add("Conv", *constants, **sides, pads=[layer.padding] * 4)
+        self.add("Conv", *constants, **sides, pads=[layer.padding] * 4)
 
     def _groupnorm(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
         """Normalise each part of the channels as one instance: ONNX's GroupNormalization is new, and was redefined."""
         parts = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
-        self._add("Reshape", self._constant(np.array([0, layer.parts, -1], np.int64)))
-        self._add("InstanceNormalization", *map(self._constant, parts), epsilon=EPSILON)
+        self.add("Reshape", self.integers(0, layer.parts, -1))
+        self.add("InstanceNormalization", *map(self.constant, parts), epsilon=EPSILON)
         self._reshape(layer.output)
-        self._add("Mul", self._constant(own["weight"].reshape(-1, 1, 1)))
-        self._add("Add", self._constant(own["bias"].reshape(-1, 1, 1)))
+        self.add("Mul", self.constant(own["weight"].reshape(-1, 1, 1)))
+        self.add("Add", self.constant(own["bias"].reshape(-1, 1, 1)))
 
     def _shortcut(self, layer: Layer) -> str:
         """The marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
-        other, newest = self._marked[layer.name], self._newest
+        other, newest = self._marked[layer.name], self.newest
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
             numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
-            other = self._add("Slice", *(self._constant(np.array(n, np.int64)) for n in numbers), read=other)
+            other = self.add("Slice", *(self.integers(*n) for n in numbers), read=other)
         if lacking := layer.output[2] - layer.other[2]:
             pads = [0, layer.padding, 0, 0, 0, lacking - layer.padding, 0, 0]
-            other = self._add("Pad", self._constant(np.array(pads, np.int64)), read=other)
-        self._newest = newest
+            other = self.add("Pad", self.integers(*pads), read=other)
+        self.newest = newest
         return other
 
     def _reshape(self, shape: Shape) -> None:
         height, width, channels = shape
-        self._add("Reshape", self._constant(np.array([0, channels, height, width], np.int64)))
-
-    # -- Nodes -----------------------------------------------------------------------------------------------
-
-    def _add(self, kind: str, *others: str, read: str = "", output: str = "", **attributes: Any) -> str:
-        """Add a node that reads `read`, by default the newest tensor. Returns its output, now the newest tensor."""
-        from onnx import helper
-
-        output = output or f"{len(self.nodes)}.{kind.lower()}"
-        self.nodes.append(helper.make_node(kind, [read or self._newest, *others], [output], output, **attributes))
-        self._newest = output
-        return output
-
-    def _constant(self, value: np.ndarray) -> str:
-        from onnx import numpy_helper
-
-        name = f"constant_{len(self.constants)}"
-        self.constants.append(numpy_helper.from_array(np.asarray(value, order="C"), name))
-        return name
-
-    def _scalar(self, number: float) -> str:
-        """A float32 without dimensions, as the bounds of Clip must be."""
-        return self._constant(np.array(number, np.float32))
+        self.add("Reshape", self.integers(0, channels, height, width))
 
 
 def _is_vector(shape: Shape) -> bool:

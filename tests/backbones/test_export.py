@@ -1,0 +1,100 @@
+"""A model with a backbone is exported as one file, which onnxruntime runs from pixels to classes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tiny_backbone
+from click.testing import CliRunner, Result
+from PIL import Image, ImageOps
+from real_weights import real_weights as real_weights
+
+import gossip
+from gossip.backbones import weights
+from gossip.backbones.catalog import BACKBONES, Backbone
+from gossip.cli import cli
+from gossip.errors import GossipError
+from gossip.models.layers import resolve_layers
+from gossip.models.layout import layout_of
+from gossip.models.portable import pack
+
+CLASSES = ("red", "green", "blue")
+
+
+@pytest.fixture(autouse=True)
+def needs_onnx() -> None:
+    pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
+
+
+def export(backbone: Backbone, folder: Path) -> Result:
+    """Write model.safetensors with a random head, whose logits are of the order of 1, and export it to model.onnx."""
+    layers = resolve_layers(("dense classes",), (1, backbone.features, 1), len(CLASSES))
+    x = np.random.default_rng(0).standard_normal(list(layout_of(layers).values())[-1].end, np.float32) / 4
+    named = {"backbone": backbone.name, "backbone_sha256": backbone.sha256}
+    model = folder / "model.safetensors"
+    model.write_bytes(pack(layers, CLASSES, (0.0,), (0.25,), x, dtype="float32", **named))
+    return CliRunner().invoke(cli, ["export", "--onnx", str(model), str(folder / "model.onnx"), "--json"])
+
+
+def check_against_predict(backbone: Backbone, folder: Path) -> None:
+    """The photos are oblong, and are cropped as the docs say."""
+    runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
+    ran = export(backbone, folder)
+    assert ran.exit_code == 0, ran
+    assert json.loads(ran.output.splitlines()[-1])["input"] == ["n", *backbone.shape]
+    photos = sorted(tiny_backbone.write_photos(folder / "photos", count=1).glob("*/*.jpg"))
+    size = backbone.side, backbone.side
+    images = np.stack([ImageOps.fit(Image.open(photo), size, Image.Resampling.BICUBIC) for photo in photos])
+    options = runtime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = runtime.InferenceSession(folder / "model.onnx", options, providers=["CPUExecutionProvider"])
+    (logits,) = session.run(["logits"], {"images": images})
+    theirs = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
+    _, ours = gossip.load_model(folder / "model.safetensors").predict(photos)
+    assert theirs == pytest.approx(ours, abs=2e-3)
+    assert np.ptp(ours, axis=0).max() > 0.05, "all photos alike: nothing was compared"
+    told = session.get_modelmeta().custom_metadata_map
+    assert (told["backbone"], told["backbone_sha256"]) == (backbone.name, backbone.sha256)
+    assert f"{backbone.side}x{backbone.side}" in told["preprocessing"] and told["preprocessing"] in ran.output
+
+
+def test_onnxruntime_agrees_with_predict(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    check_against_predict(tiny_backbone.install(monkeypatch, tmp_path), tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BACKBONES)
+def test_onnxruntime_agrees_with_predict_on_real_weights(
+    name: str, real_weights: Callable[[str], Backbone], tmp_path: Path
+) -> None:
+    check_against_predict(real_weights(name), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [({"name": "newer"}, "upgrade"), ({"sha256": "0" * 64}, "checksum"), ({"features": 7}, "gives 24 features")],
+)
+def test_another_backbone_is_refused(
+    changes: dict, words: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    ran = export(replace(tiny_backbone.install(monkeypatch, tmp_path), **changes), tmp_path)
+    assert isinstance(ran.exception, GossipError) and words in str(ran.exception)
+
+
+def test_a_backbone_needs_no_graph_until_it_is_exported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    backbone = replace(tiny_backbone.install(monkeypatch, tmp_path), module="gossip.backbones.without_graph")
+    monkeypatch.setitem(BACKBONES, backbone.name, backbone)
+    ran = export(backbone, tmp_path)
+    assert isinstance(ran.exception, GossipError) and "no ONNX graph" in str(ran.exception)
+
+
+def test_without_the_weights_nothing_is_written(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    backbone = tiny_backbone.install(monkeypatch, tmp_path)
+    weights.cache_file(backbone).unlink()
+    assert isinstance(export(backbone, tmp_path).exception, weights.WeightsError)
+    assert not (tmp_path / "model.onnx").exists()
