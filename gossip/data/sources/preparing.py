@@ -123,7 +123,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
         "train": [number for number in order.tolist() if number not in held_out],
     }
     if not all(parts.values()):
-        few = f"{len(source.items)} items are too few to hold some out; expected at least {2 * HELD_OUT_FROM}"
+        few = f"{len(source.items)} items are too few to hold some out; expected a class with {HELD_OUT_FROM} at least"
         raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
