@@ -1,15 +1,15 @@
 """How far do four nodes with different classes come on Caltech-101 without a backbone? In 128 x 128, 30 of a class.
 
     autograd     the convnet of the HIPS autograd examples, 1.6 million parameters at this size
-    modern       the default: what `gossip train FOLDER --backbone none` suggests
+    modern       what `gossip train FOLDER --backbone none` suggests
     retrained    a CIFAR-10 model of which only the last layer is trained, on images of its size
 
 Each is trained twice: with classes that only one node holds, and with a tenth of everybody's pictures on top (`[data]
 share`). Accuracy is that of the nodes' own models on 612 held-out pictures, the mean and the worst; a guess is 1 %.
 Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
 
-    python analysis/caltech101.py [--data GOSSIP_DATA/caltech101-subset] [--samples 80000]
-        [--only autograd modern retrained] [--init runs/cifar10]
+    python analysis/caltech101.py --init runs/cifar10 [--data GOSSIP_DATA/caltech101-subset] [--samples 80000]
+        [--only autograd modern retrained]
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def main(words: Sequence[str]) -> None:
     parser.add_argument("--data", type=Path, default=Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset"))
     parser.add_argument("--init", default="")
     parser.add_argument("--samples", type=int, default=80_000)
-    parser.add_argument("--only", nargs="+", choices=MODELS, default=["modern"])
+    parser.add_argument("--only", nargs="+", choices=MODELS, default=MODELS)
     given = parser.parse_args(words)
     init = model_file(given.init) if given.init else None
     print(f"{'model':12}{'share':>7}{'mean':>8}{'worst':>8}{'seconds':>9}{'MB':>8}")
