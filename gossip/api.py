@@ -113,9 +113,9 @@ def experiment(
 ) -> Experiment:
     """What to train. source: the name of an experiment that gossip comes with, a file, or the file's values in Python.
 
-    Or data of your own: a path that `gossip train` takes, or an array of n images; their labels follow as the second
-    argument, or both come as a pair. Or a DataFrame; if it has a column of labels, they need not follow. It is prepared
-    in gossip's cache, and the settings are chosen for it.
+    Or data of your own: a path that `gossip train` takes, an array of n images, or a list of picture files, PIL images
+    or arrays of any sizes; their labels follow as the second argument, or both come as a pair. Or a DataFrame; if it
+    has a column of labels, they need not follow. It is prepared in gossip's cache, and the settings are chosen for it.
 
     changes: values that win over those, by key: {"train.samples": 100_000}. nodes: how many shards data of your own is
     split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
@@ -190,7 +190,8 @@ def begin(
     data, labels: images or rows, and what they are; or the path of a folder or table. They stay on this machine.
     on_ticket: called with the ticket that others `join` with. classes: that they may bring, beside those in the data.
     time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
-    backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%".
+    backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%"; with a
+    backbone, as features.
     listen: the address to accept members at, "tcp://0.0.0.0:7700" unless given. folder: where to keep the run. Ctrl-C
     leaves the swarm, and returns too. Raises GossipError.
     """

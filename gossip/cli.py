@@ -174,8 +174,8 @@ def node(
     gossip node --join TICKET.
 
     DATA is a folder of your own pictures, or a table. It stays on this machine, except for the samples that you
-    send with --share. `gossip node pictures --classes cat,dog,fox` starts such a swarm, even if you have no foxes,
-    and `gossip node --join TICKET my-pictures` joins it.
+    send with --share (with a backbone, their features). `gossip node pictures --classes cat,dog,fox` starts such a
+    swarm, even if you have no foxes, and `gossip node --join TICKET my-pictures` joins it.
 
     An interrupted run is resumed where it stopped: the run in --run-dir, or else the newest one in runs/ that belongs
     to SPEC or to the ticket's swarm.

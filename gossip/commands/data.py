@@ -272,7 +272,8 @@ def suggest_experiment(
     name = name_of(source.expanduser().resolve())
     table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")
     table = with_suggested_head(table, changes, str(path)) or table
-    text = as_file(table, f"Made for {source}. Change what you like, and train it with: gossip train {path}")
+    free = "anything but the backbone" if found.recipe.backbone else "what you like"
+    text = as_file(table, f"Made for {source}. Change {free}, and train it with: gossip train {path}")
     click.echo(text)
     if not path.exists():
         with contextlib.suppress(OSError):

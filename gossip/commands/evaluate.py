@@ -66,8 +66,6 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     report = class_report(dict(zip(classes, counts, strict=True)))
     for line in class_lines(report):
         print(printable(line))
-    if of_all := held_out.of_all:
-        print(f"{of_all['accuracy']:.2%} of all {of_all['samples']:,} photos are right; that counts if they are new")
     print(f"accuracy {found.accuracy:.2%}, loss {found.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
@@ -78,7 +76,6 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         "confusion": found.confusion.tolist(),
         "mistakes": [mistake.told(classes) for mistake in found.mistakes[:MISTAKES_MAX]],
         **report,
-        **({"all_photos": of_all} if of_all else {}),
     }
 
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -27,21 +26,19 @@ NAMES_SHOWN = 5
 class HeldOut:
     """Samples as a model's layers read them, labelled by its classes. notes: lines that say which samples count.
 
-    previews: None where the samples are no features of photos. of_all: where only a part of the given photos counts,
-    the accuracy and the number of all.
+    previews: None where the samples are no features of photos.
     """
 
     dataset: Dataset
     notes: Sequence[str] = ()
     previews: Previews | None = None
-    of_all: dict[str, Any] | None = None
 
 
 def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: str) -> HeldOut:
     """name: the model's, for errors. data_dir, recipe_name: "" where they were not given. Raises GossipError."""
     recipe, given = find_recipe(recipe_name) if recipe_name else trained.recipe, Path(data_dir).expanduser()
     is_of_members = recipe is not None and recipe.is_own
-    if trained.backbone and data_dir and not recipe_name and not is_of_members and are_new_photos(given, recipe):
+    if trained.backbone and data_dir and not recipe_name and are_new_photos(given, recipe):
         with preparing("computing features") as report:
             dataset, previews, notes = held_out_photos(given, trained, report)
         return HeldOut(dataset, notes, previews)
@@ -70,16 +67,13 @@ def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
     with preparing() as report:
         prepared = in_form(Own(data=given, report=report), recipe)
     folder = str(prepared.folder)
-    dataset = load_dataset(recipe, folder, parts=("train", "test") if recipe.backbone else ("test",))
+    dataset = load_dataset(recipe, folder, parts=("test",))
     notes = [f"{given.name} may be a member's data, so only the part that a member holds out counts"]
     if not recipe.backbone:
         with suppress(DataError):  # only remarks are missing then
             notes += held_out_table(given, trained, recipe)[1] if is_table(given) else []
         return HeldOut(dataset, notes)
-    labels = _by_name(np.concatenate([dataset.train_labels, dataset.test_labels]), recipe, trained)
-    accuracy = trained.evaluate(np.concatenate([dataset.train_images, dataset.test_images]), labels).accuracy
-    of_all = {"accuracy": accuracy, "samples": len(labels)}
-    return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset), of_all)
+    return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset))
 
 
 def _by_name(labels: np.ndarray, recipe: Recipe, trained: TrainedModel) -> np.ndarray:

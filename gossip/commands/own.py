@@ -78,7 +78,10 @@ OPTIONS = (
         default="",
         metavar="PERCENT",
         callback=_share,
-        help='With DATA: part of your samples that goes to all members, such as "1%".  [default: none]',
+        help=(
+            'With DATA: part of your samples that goes to all members, such as "1%". With a backbone, their features '
+            "go, which can reveal what a photo shows.  [default: none]"
+        ),
     ),
     label,
     backbone,

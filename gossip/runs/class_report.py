@@ -16,6 +16,7 @@ from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 
 MISSED_FROM = 3  # held-out samples of a class; a good model may miss all of fewer by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
+CHANCE = 0.05  # at most this share of data sets with equal classes is called skewed
 NAMES_SHOWN = 5
 
 Counts = Mapping[str, tuple[int, int]]
@@ -39,7 +40,7 @@ def class_report(counts: Counts) -> dict[str, Any]:
         return {}
     majority = max(tested, key=lambda name: tested[name][1])
     report: dict[str, Any] = {
-        "is_skewed": is_skewed(samples for _, samples in tested.values()),
+        "is_skewed": _are_skewed([samples for _, samples in tested.values()]),
         "majority_class": majority,
         "majority_accuracy": tested[majority][1] / sum(samples for _, samples in tested.values()),
         "beats_majority": _beats_majority(list(tested.values())) if len(tested) > 1 else None,
@@ -63,6 +64,20 @@ def class_notes(result: Mapping[str, Any]) -> list[str]:
 def class_lines(result: Mapping[str, Any]) -> list[str]:
     """The same as lines of a summary."""
     return [f"{'' if number else 'classes':<9}{note}" for number, note in enumerate(class_notes(result))]
+
+
+def _are_skewed(samples: Sequence[int]) -> bool:
+    """Whether held-out counts are skewed, and differ more than those of equal classes do by chance.
+
+    A member holds out each sample by chance, so of 20 in each class it may hold out 1 here and 6 there. This is a
+    binomial test of the smallest count against the largest, with Bonferroni's correction for all pairs of classes.
+    """
+    if not is_skewed(samples):
+        return False
+    both = min(samples) + max(samples)
+    log_none = math.lgamma(both + 1) - both * math.log(2)
+    tail = sum(math.exp(log_none - math.lgamma(k + 1) - math.lgamma(both - k + 1)) for k in range(min(samples) + 1))
+    return tail * len(samples) * (len(samples) - 1) < CHANCE
 
 
 def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:

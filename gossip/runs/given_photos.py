@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from PIL import Image
 
 from gossip.backbones.extractor import Extractor, Photo
 from gossip.data.sources.arrays import as_pixels
+from gossip.data.sources.listed_photos import CHANNELS, as_photo
 from gossip.errors import DataError
 
-CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
-WIDTHS_MAX = 8  # heights. A wider matrix is no grey photo, but rows of numbers or flattened images
 LENGTH_TOLERANCE = 0.01  # of features, whose length is 1; enough for those that were stored as float16
 
 
@@ -42,31 +42,19 @@ def _are_features(values: NDArray[Any], count: int) -> bool:
 
 
 def _photos(given: Any) -> Sequence[Photo]:
-    if isinstance(given, str | Path | bytes):
-        return [given]
+    if isinstance(given, str | Path | bytes | Image.Image):
+        return [as_photo(given, "images")]
     if isinstance(given, np.ndarray) and given.dtype.kind in "OU":  # paths, or images of different sizes
         given = [*np.atleast_1d(given)]
     if isinstance(given, np.ndarray):
         is_one = given.ndim <= 2 or (given.ndim == 3 and given.shape[2] in CHANNELS)
-        return [_photo(given, "images")] if is_one else [*as_pixels(given, "images")]
+        if not is_one and given.ndim == 3 and len(given) in CHANNELS[1:]:
+            raise DataError(
+                f"images: {list(given.shape)} may be {len(given)} grey photos, or one photo with its channels first; "
+                "give images[..., None] for grey photos, or images[None] for one photo"
+            )
+        return [as_photo(given, "images")] if is_one else [*as_pixels(given, "images")]
     if not isinstance(given, Sequence) or not given:
         what = "none" if isinstance(given, Sequence) else f"a {type(given).__name__}"
         raise DataError(f"images: {what}; expected a picture file or an array of pixels, or a list of them")
-    return [_photo(each, f"images[{number}]") for number, each in enumerate(given)]
-
-
-def _photo(given: Any, name: str) -> Photo:
-    if isinstance(given, str | Path | bytes):
-        return given
-    if not hasattr(given, "__array__"):
-        raise DataError(f"{name}: a {type(given).__name__}; expected a picture file or an array of pixels")
-    values = np.asarray(given)
-    is_grey = values.ndim == 2 and values.shape[1] <= WIDTHS_MAX * values.shape[0]
-    is_coloured = values.ndim == 3 and (values.shape[2] in CHANNELS or values.shape[0] in CHANNELS)
-    if not values.size or not (is_grey or is_coloured):
-        raise DataError(
-            f"{name}: {values.dtype}{list(values.shape)}, expected the pixels of a photo: [height, width] or "
-            "[height, width, channels]"
-        )
-    pixels: NDArray[np.uint8] = as_pixels(values[np.newaxis], name)[0]
-    return pixels
+    return [as_photo(each, f"images[{number}]") for number, each in enumerate(given)]

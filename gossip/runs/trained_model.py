@@ -112,8 +112,9 @@ class TrainedModel:
         trained on a table: rows with a number for each of `columns`, a DataFrame, or the path of a table. Raises
         DataError.
 
-        A model with a backbone takes arrays of any size, grey or colour, also in a list of different sizes; or the
-        backbone's features, float32[n, features]. It downloads the backbone's weights if they are not on this machine.
+        A model with a backbone takes PIL images, and arrays of any size, grey or colour, also in a list of different
+        sizes; or the backbone's features, float32[n, features]. It refuses [3 or 4, height, width], which may be one
+        photo or several. It downloads the backbone's weights if they are not on this machine.
 
         The pair also has `problems`: for each row a list of its unknown words, unreadable or missing cells, and numbers
         that are far out of range or in another unit. warn: whether a DataWarning counts them.

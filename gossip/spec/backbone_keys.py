@@ -92,8 +92,9 @@ def _of_features(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple
     name, sha256 = recipe.backbone or "", recipe.backbone_sha256 or ""
     if model.backbone not in ("", name) and not _means(model.backbone, name, beside):
         raise SpecError(
-            f"model.backbone = {model.backbone!r}: data.recipe has the features that {name} computed, not the photos; "
-            f"start from the photos again: gossip train DATA --backbone {model.backbone}"
+            f"the backbone cannot be changed to {model.backbone!r} here, because data.recipe has the features that "
+            f"{name} computed, not the photos; give their folder instead: gossip train PHOTOS --backbone "
+            f"{model.backbone}"
         )
     if model.backbone_sha256 not in ("", sha256):
         raise SpecError(

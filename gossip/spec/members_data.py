@@ -26,6 +26,7 @@ from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, is_frame
+from gossip.data.sources.listed_photos import are_listed, from_listed
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
 from gossip.data.sources.source import Pixels, Reader, Source, in_order
@@ -82,6 +83,8 @@ class Own:
         images, labels = self.data
         if is_frame(images):
             return from_frame(images, labels)
+        if are_listed(images):
+            return from_listed(images, labels, "images")
         source = from_arrays([(images, labels, None)], "images")
         told = np.ascontiguousarray(images).tobytes() + msgspec.json.encode([item.label for item in source.items])
         return source, hashlib.sha256(told).digest()

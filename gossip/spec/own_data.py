@@ -21,6 +21,7 @@ from gossip.data.chunks import MANIFEST, RECIPE, Manifest, parse_manifest
 from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, is_frame
+from gossip.data.sources.listed_photos import are_listed, from_listed
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
 from gossip.data.sources.source import Source
@@ -30,7 +31,7 @@ from gossip.models.portable import PortableModel, read
 from gossip.protocol.interface.class_balance import WEIGHTED_FROM, needs_weights
 from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml, toml_value
 from gossip.spec.head import NORMALISATION, suggested_head
-from gossip.spec.photos import choose, with_backbone
+from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
 
 ODD = "odd.txt"
@@ -124,10 +125,10 @@ class Preparation:
 
     def forecast(self) -> str:
         """What `run` will do and how long that will take, for a person. Raises GossipError."""
-        planned, seconds = self.planned, max(1, round(self.planned.seconds()))
-        if photos := planned.source.photos:
-            time = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
-            return f"{planned.samples:,} photos; computing their features with {photos.backbone}, once, in about {time}"
+        planned = self.planned
+        if planned.source.photos:
+            return forecast_of_features(planned.source)
+        seconds = max(1, round(planned.seconds()))
         written = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
         return f"{planned.samples:,} samples found; {written}, in about {seconds} s"
 
@@ -176,6 +177,10 @@ def experiment_for(
         name, data = "table", None
         rows, mark = from_frame(source, labels)
         work = Preparation(rows, name, mark, backbone=backbone)
+    elif are_listed(source):
+        name, data = "images", None
+        photos, mark = from_listed(source, labels, name)
+        work = Preparation(photos, name, mark, backbone=backbone)
     else:
         name, data = "images", None
         arrays = from_arrays([(source, labels, None)], "images")

@@ -22,6 +22,7 @@ from gossip.util.limits import available_cores
 SIDE_LEAST = 64  # pixels, of the shorter side of most photos: smaller images are trained on as they are
 PATIENCE_S = 600.0  # a backbone that would take longer for the photos is suggested only if there is no faster one
 SAMPLED = 50  # photos from which the size of all is judged, and how many have their features already
+COUNTED, TIMED = 500, 7  # photos that a forecast looks up in the cache at most, and new ones that it computes
 TIMED_SIDE, TIMINGS = 384, 5  # of the matrix product that measures this machine
 
 
@@ -90,11 +91,38 @@ def are_photos(source: Source) -> bool:
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """About how long all cores take for the features that are not cached yet. Needs no weights."""
-    cache, numbers, new = FeatureCache(backbone), _sampled(source), 0
-    for number in numbers:
-        with contextlib.suppress(DataError):
-            new += cache.get(source.reader.content(number)) is None
+    numbers = _sampled(source)
+    new = sum(map(_Features(source.reader, backbone).is_new, numbers))
     return new / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
+
+
+def forecast_of_features(source: Source) -> str:
+    """How many photos of a source `with_backbone` are not cached yet, and how long they will take, for a person.
+
+    It computes a few of them to find out. Raises GossipError.
+    """
+    photos, count = source.photos, len(source.items)
+    assert photos is not None
+    looked_up = range(0, count, -(-count // COUNTED))
+    new = [number for number in looked_up if photos.is_new(number)]
+    if not new:
+        return f"{count:,} photos; reading their features by {photos.backbone} from the cache"
+    photos.load()
+    timings = []
+    for number in new[:: -(-len(new) // TIMED)]:
+        began = time.monotonic()
+        with contextlib.suppress(DataError, OSError):  # reported when they are prepared
+            source.reader.pixels(number, source.reader.shape(number), "photo")
+        timings.append(time.monotonic() - began)
+    to_do = round(len(new) / len(looked_up) * count)
+    seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
+    about = "about " * (len(looked_up) < count)
+    which = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
+    length = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
+    return (
+        f"{count:,} photos; computing {which} with {photos.backbone}, once, in about {length}; "
+        "Ctrl-C keeps what is done"
+    )
 
 
 def gflops() -> float:
@@ -114,7 +142,7 @@ def _sampled(source: Source) -> range:
 def with_backbone(source: Source, backbone: Backbone) -> Source:
     """The same items, read as the features that the backbone computes of them. These are cached."""
     reader = _Features(source.reader, backbone)
-    photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load)
+    photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_new)
     return replace(source, reader=reader, dtype="float32", photos=photos)
 
 
@@ -131,6 +159,13 @@ class _Features:
             self._extractor.load()
         except DataError as error:
             raise GossipError(str(error)) from error
+
+    def is_new(self, number: int) -> bool:
+        """Whether its features must be computed: not for a file that cannot be read."""
+        try:
+            return self._cache.get(self.content(number)) is None
+        except DataError:
+            return False
 
     def shape(self, number: int) -> Shape:
         return 1, self._backbone.features, 1

@@ -18,6 +18,7 @@ import gossip
 from gossip.backbones import cache, weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.backbones.extractor import Extractor
+from gossip.commands.data import suggest_experiment
 from gossip.data import images
 from gossip.data.previews import previews_beside
 from gossip.data.sources.opening import open_source
@@ -174,3 +175,57 @@ def test_members_hold_out_the_same_copies_of_a_photo(folder: Path, tmp_path: Pat
     second = in_form(Own(data=copy), first.recipe)
     mine, theirs = (load_dataset(first.recipe, str(each)) for each in (first.node.data_dir, second.folder))
     assert {row.tobytes() for row in mine.test_images} == {row.tobytes() for row in theirs.test_images}
+
+
+def test_listed_photos_train_like_their_folder(folder: Path) -> None:
+    paths = sorted(folder.glob("*/*.jpg"))
+    labels, pixels = [path.parent.name for path in paths], [np.asarray(Image.open(path)) for path in paths]
+    forms = [
+        paths,
+        np.array([str(path) for path in paths]),
+        [Image.fromarray(each).quantize() for each in pixels],
+        [each[:, : 96 - number % 2] for number, each in enumerate(pixels)],
+    ]
+    expected = load_dataset(gossip.experiment(paths, labels).recipe)
+    by_path = {str(path): Extractor(TINY).features(path) for path in paths}
+    assert np.allclose(expected.test_images, [by_path[name] for name in expected.test_names], atol=1e-6)
+    for form in forms:
+        found = load_dataset(gossip.experiment(form, labels).recipe)
+        assert (found.train_labels == expected.train_labels).all()
+        assert np.allclose(found.train_images, expected.train_images, atol=0.03)
+    assert gossip.experiment(forms[3], labels, backbone="none").recipe.shape == (64, 64, 3)
+    assert begin_with(Own(data=(paths, labels))).recipe.backbone == "tiny"
+
+
+def test_a_bad_list_of_photos_gets_one_error(folder: Path) -> None:
+    path = folder / "red" / "0-0.jpg"
+    with Image.open(path) as closed:
+        pass
+    for given, said in (
+        ([path, folder / "gone.jpg"], "gone.jpg: cannot be read"),
+        ([path], "1 images and 2 labels"),
+        ([path, 7], r"images\[1\]: a int"),
+        ([closed, path], "closed or damaged"),
+    ):
+        with pytest.raises(DataError, match=said):
+            gossip.experiment(given, ["a", "b"])
+
+
+def test_the_forecast_counts_only_photos_that_are_not_cached(folder: Path) -> None:
+    work = preparation_of(folder, backbone="tiny")
+    assert work.forecast().startswith("30 photos; computing their features with tiny")
+    assert f"the features of {30 - Network.calls} of them" in work.forecast(), "as after Ctrl-C"
+    work.run()
+    assert "computing" not in work.forecast()
+    told = preparation_of(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
+    assert told.startswith("36 photos; computing the features of 6 of them") and "Ctrl-C keeps what is done" in told
+
+
+def test_a_file_with_features_says_that_its_backbone_is_fixed(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    suggest_experiment(folder, 2, "", "", {})
+    assert "Change anything but the backbone" in Path("photos.toml").read_text()
+    with pytest.raises(SpecError, match=r"cannot be changed to 'none' here.* gossip train PHOTOS --backbone none"):
+        gossip.experiment("photos.toml", backbone="none")

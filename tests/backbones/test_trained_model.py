@@ -51,6 +51,7 @@ def test_photos_in_every_form_get_the_same_answer(run: RunFolder, tmp_path: Path
     assert (model.backbone, model.shape, model.is_of_table, model.columns) == ("tiny", TINY.shape, False, ())
     pixels, features = np.asarray(Image.open(path)), model.extractor.features(path)
     ones = [path, str(path), path.read_bytes(), pixels, pixels / 255, model.read(path), features, features.ravel()]
+    ones += [Image.fromarray(pixels), pixels.transpose(2, 0, 1)[None]]
     twos = [
         [path, pixels],
         np.stack([pixels] * 2),
@@ -69,7 +70,7 @@ def test_photos_in_every_form_get_the_same_answer(run: RunFolder, tmp_path: Path
 def test_grey_arrays_are_photos_even_if_as_wide_as_the_features(run: RunFolder) -> None:
     model, grey = load_model(run.model), np.random.RandomState(0).randint(0, 255, (40, TINY.features), np.uint8)
     expected = model.predict(np.dstack([grey] * 3))[1]
-    for given, count in ((grey, 1), (grey / 255, 1), (grey[..., None], 1), (np.stack([grey] * 3), 3)):
+    for given, count in ((grey, 1), (grey / 255, 1), (grey[..., None], 1), (np.stack([grey] * 2), 2)):
         probabilities = model.predict(given)[1]
         assert len(probabilities) == count and np.allclose(probabilities, expected)
 
@@ -78,6 +79,7 @@ def test_what_is_no_photo_gets_one_error(run: RunFolder) -> None:
     model = load_model(run.model)
     for given, said in (
         ([], "images: none"),
+        (RED.transpose(2, 0, 1), "may be 3 grey photos, or one photo with its channels first"),
         ([RED, 7], r"images\[1\]: a int"),
         (np.zeros((5, 4096), np.uint8), "expected the pixels of a photo"),
         (np.zeros((2, 1, 25, 1), np.float32), r"expected \[n, 1, 24, 1\]"),
@@ -181,7 +183,7 @@ def test_eval_on_members_own_photos(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     result("eval", run.path, "--mistakes", tmp_path / "a.png")
     theirs = write_photos(tmp_path / "theirs", ("blue", "green"), seed=1)
     told = result("eval", run.model, "--data-dir", theirs, "--mistakes", tmp_path / "b.png")
-    assert told["samples"] < 20 and told["all_photos"] == {"accuracy": 0.5, "samples": 20}
+    assert (told["samples"], told["accuracy"]) == (20, 0.5), "all count, not only those that a member would hold out"
     assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
 
 

@@ -78,3 +78,8 @@ def test_a_plan_prints_it_from_its_own_measurements() -> None:
     text = lines(found)
     assert found["measured"]["distance"] > 0 and max(map(len, text)) <= 80
     assert set(speedup_lines(found["speedup"], size(found["speedup"]["bytes_sent"]))) < set(text)
+
+
+def test_no_speedup_is_promised_with_a_backbone() -> None:
+    """The head's steps are paced in a swarm, and one node is done sooner without the pace."""
+    assert speedups(load("mnist-lenet", {"model.backbone": "dinov2-small"}), LENET, 8, 0.001, math.inf) is None

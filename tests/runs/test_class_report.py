@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 from gossip.runs.class_report import class_lines, class_notes, class_report, score_to_rank
 from gossip.runs.node_result import over_everybodys
 
@@ -59,3 +61,16 @@ def test_models_are_ranked_by_balanced_accuracy_if_classes_are_skewed() -> None:
     majority = {"accuracy": 0.95, **class_report({"ill": (0, 30), "well": (570, 570)})}
     useful = {"accuracy": 0.7, **class_report({"ill": (21, 30), "well": (399, 570)})}
     assert score_to_rank(majority) < score_to_rank(useful) < score_to_rank({"accuracy": 0.8})
+
+
+def test_held_out_counts_that_equal_classes_give_by_chance_are_not_skewed() -> None:
+    """Members hold out each photo with a chance of a fifth, and one of each class at least."""
+
+    def is_skewed(*samples: int) -> bool:
+        return class_report({str(n): (count, count) for n, count in enumerate(samples)})["class_report"]["is_skewed"]
+
+    for classes in (2, 10, 100):
+        runs = np.random.RandomState(0).binomial(20, 0.2, (200, classes)).clip(1).tolist()
+        assert sum(is_skewed(*counts) for counts in runs) <= 4
+    assert is_skewed(1, 19) and is_skewed(500, 9500), "5 % positive rows"
+    assert is_skewed(5, *[60] * 99), "one rare class among many"

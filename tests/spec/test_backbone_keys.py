@@ -45,8 +45,8 @@ def test_the_recipe_fills_in_the_backbone_and_its_checksum_is_hashed(tmp_path: P
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"model.backbone": "mobilenetv3-large"}, "future-net computed.*train DATA --backbone mobilenetv3-large"),
-        ({"model.backbone": "none"}, "gossip train DATA --backbone none"),
+        ({"model.backbone": "mobilenetv3-large"}, "future-net computed.*train PHOTOS --backbone mobilenetv3-large"),
+        ({"model.backbone": "none"}, "gossip train PHOTOS --backbone none"),
         ({"model.backbone_sha256": "b" * 64}, "other weights of future-net.*remove model.backbone_sha256"),
         ({"train.augment": ["crop 4"]}, "cannot be augmented; remove train.augment"),
         ({"model.layers": [], "model.torch": ["weight 2x24"]}, "not a PyTorch model"),

@@ -52,4 +52,4 @@ def test_arrays_that_do_not_fit_say_why() -> None:
     with pytest.raises(DataError, match="label with the index 3 is missing"):
         experiment_for(images, [0, 1, 0, None, *LABELS[4:]])
     with pytest.raises(DataError, match="images of different sizes"):
-        experiment_for([*images[1:], np.zeros((5, 4))], LABELS)
+        experiment_for([*images[1:].tolist(), [[0] * 4] * 5], LABELS)

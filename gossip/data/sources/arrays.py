@@ -45,7 +45,7 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     items: list[Item] = []
     titles: list[str] = []  # of columns of numbers
     for given, labels, is_held_out in parts:
-        values, words = _as_array(given, name), _as_words(labels, name)
+        values, words = _as_array(given, name), as_words(labels, name)
         if not values.size:
             raise DataError(f"{name}: no images: an array of the shape {list(values.shape)}")
         if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flat_images(values):
@@ -138,7 +138,7 @@ def _as_bytes(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
     )
 
 
-def _as_words(labels: Any, name: str) -> list[str]:
+def as_words(labels: Any, name: str) -> list[str]:
     """Labels as text: numbers, words, or a column per class with a 1 in one."""
     # As objects: in an array of text each element would take as much memory as the longest.
     is_text = isinstance(labels, list | tuple) and any(isinstance(each, str | bytes) for each in labels)

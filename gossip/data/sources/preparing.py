@@ -99,9 +99,7 @@ class Plan:
         return self.samples * sample_bytes(self.shape, self.dtype)
 
     def seconds(self) -> float:
-        """How long it will take, about, from a few items decoded now."""
-        if self.source.photos:
-            self.source.photos.load()
+        """How long it will take without a backbone, about, from a few items decoded now."""
         began, numbers = time.monotonic(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
         for number in numbers:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both

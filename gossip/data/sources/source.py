@@ -80,12 +80,16 @@ class Reader(Protocol):
 
 
 class Photos(NamedTuple):
-    """Where a source's features come from. load: gets the backbone ready, which may take a download."""
+    """Where a source's features come from.
+
+    load: gets the backbone ready, which may take a download. is_new: whether an item's features are not cached yet.
+    """
 
     reader: Reader
     backbone: str
     backbone_sha256: str
     load: Callable[[], None]
+    is_new: Callable[[int], bool]
 
 
 @dataclass(frozen=True, eq=False)

@@ -97,9 +97,10 @@ def speedups(
 ) -> dict[str, Any] | None:
     """For `nodes` and some other sizes, as plain data; None for non-IID shards, whose accuracy no single node reaches.
 
+    None with a backbone too: one node fits its head sooner than a swarm, whose steps are paced for the exchanges.
     nodes_that_pay: beyond so many, one more adds less than PAYS_FROM to the speed-up.
     """
-    if experiment.partition.kind != "iid":
+    if experiment.partition.kind != "iid" or experiment.model.backbone:
         return None
 
     def of(count: int) -> Speedup:

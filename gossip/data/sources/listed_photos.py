@@ -1,0 +1,108 @@
+"""Reads photos that a program lists one by one: picture files, PIL images, or arrays of any sizes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image, ImageOps
+
+from gossip.data.images import DAMAGE, Fit, Shape, picture_content
+from gossip.data.sources.arrays import as_pixels, as_words
+from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Source
+from gossip.errors import DataError, cause
+
+CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
+WIDTHS_MAX = 8  # heights. A wider matrix is no grey photo, but rows of numbers or flattened images
+PLAIN_MODES = ("1", "L", "I", "I;16", "F", "RGB", "RGBA")  # of PIL images whose numbers are grey or colour values
+
+Listed = str | Path | bytes | NDArray[np.uint8]
+
+
+def are_listed(images: Any) -> bool:
+    """Whether these are photos that make no single array: files, PIL images, or arrays of different shapes."""
+    is_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
+    if not (is_column or isinstance(images, list | tuple)):
+        return False
+    if any(isinstance(each, str | Path | bytes | Image.Image) for each in images):
+        return True
+    shapes = {tuple(getattr(each, "shape", ())) for each in images}
+    return (is_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
+
+
+def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
+    """(the source, a mark that differs where the photos or labels do). Files are read later. Raises DataError."""
+    photos = [as_photo(each, f"{name}[{number}]") for number, each in enumerate(images)]
+    words = as_words(labels, name)
+    if len(photos) != len(words):
+        raise DataError(f"{name}: {len(photos):,} images and {len(words):,} labels; expected as many of both")
+    items, readers, mark = [], list[Reader](), hashlib.sha256()
+    for number, (photo, word) in enumerate(zip(photos, words, strict=True)):
+        items.append(Item(str(photo) if isinstance(photo, str | Path) else f"{name} [{number}]", word))
+        reader, stamp = _opened(photo, items[-1].name)
+        readers.append(reader)
+        mark.update(hashlib.sha256(stamp).digest() + repr(items[-1]).encode())
+    return Source(items, _OneEach(readers)), mark.digest()
+
+
+def as_photo(given: Any, name: str) -> Listed:
+    """A file's path or content as it is; anything else as uint8[height, width, 1 or 3]. Raises DataError."""
+    if isinstance(given, str | Path | bytes):
+        return given
+    if isinstance(given, Image.Image):
+        given = _upright_values(given, name)
+    if not hasattr(given, "__array__"):
+        raise DataError(f"{name}: a {type(given).__name__}; expected a picture file or an array of pixels")
+    values = np.asarray(given)
+    is_grey = values.ndim == 2 and values.shape[1] <= WIDTHS_MAX * values.shape[0]
+    is_coloured = values.ndim == 3 and (values.shape[2] in CHANNELS or values.shape[0] in CHANNELS)
+    if not values.size or not (is_grey or is_coloured):
+        raise DataError(
+            f"{name}: {values.dtype}{list(values.shape)}, expected the pixels of a photo: [height, width] or "
+            "[height, width, channels]"
+        )
+    pixels: NDArray[np.uint8] = as_pixels(values[np.newaxis], name)[0]
+    return pixels
+
+
+def _upright_values(picture: Image.Image, name: str) -> NDArray[Any]:
+    try:
+        upright = ImageOps.exif_transpose(picture) or picture
+        return np.atleast_3d(np.asarray(upright if upright.mode in PLAIN_MODES else upright.convert("RGBA")))
+    except (*DAMAGE, AttributeError, AssertionError) as error:  # the last two: PIL's for a file that was closed
+        raise DataError(f"{name}: a PIL image whose file is closed or damaged; give the file's path") from error
+
+
+def _opened(photo: Listed, name: str) -> tuple[Reader, bytes]:
+    """(a reader of this one photo, bytes that change with it)."""
+    if isinstance(photo, np.ndarray):
+        pixels = Pixels(photo[np.newaxis])
+        return pixels, pixels.content(0)
+    if isinstance(photo, bytes):
+        return Pictures(lambda _: photo, [name]), photo
+    path = Path(photo).expanduser().absolute()
+    try:
+        found = path.stat()
+    except (OSError, ValueError) as error:
+        raise DataError(f"{name}: cannot be read ({cause(error)}); expected the path of a picture file") from error
+    return Pictures(lambda _: picture_content(path), [name]), repr((path, found.st_size, found.st_mtime_ns)).encode()
+
+
+class _OneEach:
+    """Reads items that each have a reader of their own."""
+
+    def __init__(self, readers: Sequence[Reader]) -> None:
+        self._readers = readers
+
+    def shape(self, number: int) -> Shape:
+        return self._readers[number].shape(0)
+
+    def content(self, number: int) -> bytes:
+        return self._readers[number].content(0)
+
+    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
+        return np.asarray(self._readers[number].pixels(0, shape, fit), np.uint8)
