@@ -108,8 +108,10 @@ class OwnData(WholeData):
         """What it trains on, and what others get, in lines for a person. begins: whether this is the first member."""
         counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.prepared).items())
         lines = [*self.prepared.odd, f"yours: {counts}; {len(self.dataset.test_labels):,} of them only test the model"]
+        features = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
-            return [*lines, f"{self._count:,} of them go to all members ({_size(*self.shared)}), the others stay here"]
+            rest = "features can reveal what a photo shows" if features else "the others stay here"
+            return [*lines, f"{features}{self._count:,} of them go to all members ({_size(*self.shared)}); {rest}"]
         lines.append("they stay on this machine")
         if begins and (words := _words(self._experiment.recipe)):
             lines.append(f"members see the names of your columns, and these words: {words}")
@@ -117,7 +119,7 @@ class OwnData(WholeData):
             few, count = parcel(self.dataset, ADVISED)
             lines.append(
                 "if members will have different classes, the model gets much better where each shares a little: "
-                f"--share {ADVISED:.0%} would send {count:,} of yours to all members, {_size(few)}"
+                f"--share {ADVISED:.0%} would send {features}{count:,} of yours to all members, {_size(few)}"
             )
         return lines
 
