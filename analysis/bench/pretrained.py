@@ -1,9 +1,11 @@
 """How accurate is a head on a pretrained network, alone and together, and what does it cost?
 
-    python analysis/bench/pretrained.py [--data FOLDER] [--only accuracy live scale] [--seeds 3] [--backbones NAME ...]
+    python analysis/bench/pretrained.py [--data FOLDER] [--only PART ...] [--seeds 3] [--backbones NAME ...]
 
     accuracy  Caltech-101, 24 photos a class to train on and 6 held out, drawn by the seed: logistic regression with the
               best of three penalties, and the suggestion on 1, 4 and 10 simulated nodes with disjoint classes
+    departure three simulated members with classes of 14 photos, some of them alike. The one with three classes stays
+              or leaves after 30 % of two minutes; a fourth brings two more classes after 45 %. Tested on new photos
     live      two `gossip node` processes with five classes of 20 photos each, and no cached features; tested on 100 new
               photos. The second begins when the first has printed its ticket
     scale     time and peak memory for the features of 300 and 3,000 photos, with the fast backbone
@@ -25,6 +27,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -33,10 +36,25 @@ import gossip
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.data.store import Dataset, cache_folder, load_dataset
+from gossip.models.layers import resolve_layers
+from gossip.models.model import build_model
+from gossip.sim.machine import Machine, Timing
+from gossip.sim.swarm import SimSwarm, SwarmSettings
+from gossip.sim.workers import InlineWorkers
+from gossip.spec.head import OWN_STEPS_PER_S, OWN_TIMING, suggested_head
 from gossip.spec.own_data import preparation_of
+from gossip.spec.sections import TrainSpec
+from gossip.training.trainer import Trainer
 
-PARTS, NODES, PENALTIES = ("accuracy", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
+PARTS, NODES, PENALTIES = ("accuracy", "departure", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
 BEST, *_, FAST = BACKBONES
+MEMBERS = {
+    "first": ("beaver", "crab", "electric_guitar"),
+    "departing": ("lobster", "mandolin", "llama"),
+    "third": ("emu", "dragonfly"),
+    "newcomer": ("mayfly", "wild_cat"),
+}
+DEPARTURE_RUN_S = 120.0
 PREPARE = (
     "import pathlib, sys; from gossip.spec.own_data import preparation_of; "
     "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
@@ -90,6 +108,53 @@ def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, fl
         found[f"{nodes} nodes, most MB"] = max(node["bytes_sent"] for node in run.nodes) / 1e6
     shutil.rmtree(prepared.folder)
     return found
+
+
+def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+    classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
+    prepared = preparation_of(copy(classes, slice(30), folder / "photos"), backbone=backbone).run()
+    recipe, features = prepared.recipe, load_dataset(prepared.recipe, str(prepared.folder))
+    rows = np.concatenate([features.train_images, features.test_images])
+    labels = np.concatenate([features.train_labels, features.test_labels])
+    rng = np.random.default_rng(seed)
+    drawn = {name: rng.permutation(np.flatnonzero(labels == label)) for label, name in enumerate(recipe.classes)}
+    table = suggested_head(recipe, 1)
+    spec, every_steps = TrainSpec(**table["train"] | {"warmup": OWN_TIMING["warmup"]}), table["exchange"]["every_steps"]
+    model = build_model(resolve_layers(table["model"]["layers"], recipe.shape, len(drawn)), recipe.mean, recipe.std)
+
+    def samples(part: slice, *members: str) -> tuple[np.ndarray, np.ndarray]:
+        picked = np.concatenate([drawn[name][part] for member in members for name in MEMBERS[member]])
+        return rows[picked], labels[picked]
+
+    def play(leaves: bool) -> np.ndarray:
+        """The first member's final model."""
+        settings = SwarmSettings(time_s=DEPARTURE_RUN_S, holds_out_own=True, every_steps=every_steps, blocks=1.0)
+        trainers = {}
+        for number, name in enumerate(MEMBERS):
+            own = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
+            trainers[name] = Trainer(spec, seed, model, own, np.arange(len(own.train_labels)), order_seed=number)
+        swarm = SimSwarm(seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="off"))
+        swarm.is_checked = False
+
+        def workers(machine: Machine) -> InlineWorkers:
+            return InlineWorkers(swarm.world, machine, trainers[machine.name], every_steps)
+
+        for name in MEMBERS:
+            if name == "newcomer":
+                swarm.run(0.3 * DEPARTURE_RUN_S)
+                if leaves:
+                    swarm.stop("departing")
+                swarm.run(0.15 * DEPARTURE_RUN_S)
+            swarm.add(name, () if name == "first" else ("first",), Timing(1 / OWN_STEPS_PER_S), workers)
+        swarm.run(10 * DEPARTURE_RUN_S, lambda: not swarm.alive())
+        return trainers["first"].x
+
+    groups = {"its classes": ("departing",), "the others'": ("first", "third"), "the newcomer's": ("newcomer",)}
+    return {
+        f"{case}: {group}, %": 100 * model.evaluate(x, *samples(slice(16, None), *members)).accuracy
+        for case, x in (("stays", play(False)), ("leaves", play(True)))
+        for group, members in groups.items()
+    }
 
 
 def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
@@ -168,13 +233,13 @@ def main() -> None:
             shutil.unpack_archive(archive, Path(scratch, "data"))
             data = next(Path(scratch, "data").rglob("*.jpg")).parents[1]
         for part in given.only:
-            for backbone in given.backbones if part == "accuracy" else [BEST if part == "live" else FAST]:
+            for backbone in {"live": [BEST], "scale": [FAST]}.get(part, given.backbones):
                 runs = []
                 for seed in range(1, given.seeds + 1):
                     print(f"{part}, {backbone}, seed {seed}", file=sys.stderr)
                     folder = Path(tempfile.mkdtemp(dir=scratch))
-                    if part == "accuracy":
-                        runs.append(accuracy(data, backbone, seed, folder))
+                    if part in ("accuracy", "departure"):
+                        runs.append((accuracy if part == "accuracy" else departure)(data, backbone, seed, folder))
                     else:
                         runs.append((live if part == "live" else scale)(data, seed, folder))
                 for key in runs[0]:

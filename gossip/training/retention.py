@@ -5,6 +5,7 @@ snapshot from when the class was still trained on. From there on each way of for
 
     the loss pushes the class's logit down    the class is taken out of the softmax while the gradient is computed
     the features that it rests on drift       a proximal term pulls all parameters towards the anchor
+    weight decay shrinks its output weights   these decay towards the anchor instead of 0
     the other classes' logits outgrow it      its bias is adjusted so that our own samples give it the same mean
                                               probability as before the departure
 
@@ -20,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels.optimizer import STATISTIC
-from gossip.models.interface import Classifying, FlatModel, segments_of
+from gossip.models.interface import Classifying, FlatModel, Layered, segments_of
 from gossip.training.config import RETENTION, RetentionConfig
 
 Vector = NDArray[np.float32]
@@ -38,10 +39,14 @@ class Snapshot(NamedTuple):
 class Retention:
     """The classes that one trainer retains, and up to four copies of its model."""
 
-    def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION) -> None:
-        self._model, self.config = model, config
+    def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION, decay: float = 0.0) -> None:
+        """decay: the factor of x that the optimizer adds to the gradient."""
+        self._model, self.config, self._decay = model, config, np.float32(decay)
         biases = model.output_biases if isinstance(model, Classifying) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
+        layers = model.weights.values() if isinstance(model, Layered) else ()
+        # The output layer's weights, if they learn: a row for each class.
+        self._rows = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # of the retained classes
         self._average: Snapshot | None = None
         self._latest: Snapshot | None = None
@@ -115,6 +120,9 @@ class Retention:
                 gradient[start:end] = away
             else:
                 gradient[start:end] += np.float32(self.config.pull) * away
+        if self._rows is not None:
+            rows, anchored = (each[self._rows].reshape(len(self._biases), -1) for each in (gradient, self._anchor.x))
+            rows[self.labels] -= self._decay * anchored[self.labels]
         if places.size:
             if self._steps % self.config.check_every_steps == 0:
                 self._bias_gradient = self._calibration(x, images, self._anchor.probabilities)

@@ -127,7 +127,7 @@ class Trainer:
         self._ramp_from = self._ramp_steps = 0
         self._order_seed, self._shard_number = order_seed, shard_number
         self._log = WorkLog()
-        self.retention = Retention(model)
+        self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
         self._absent: tuple[int, ...] = ()  # classes whose members have gone
         self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
         self.rate_scale = 1.0  # factor on it, with `train.scaling = "members"`

@@ -14,7 +14,7 @@ from gossip.models.model import build_model
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
-from gossip.spec.head import NORMALISATION, suggested_head
+from gossip.spec.head import DECAY_MAX, NORMALISATION, RATE_MIN, suggested_head
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
@@ -56,3 +56,32 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     for trainer in trainers:
         assert trainer.evaluate(full=True).accuracy > best - 0.03
     assert max(node.ledger.total_bytes("sent") for node in swarm.nodes.values()) < 3.3e6
+
+
+@pytest.mark.slow
+def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
+    """A head's weight decay is strong, and no gradient makes up for it in the weights of an absent class."""
+    rng, labels, shape = np.random.default_rng(1), np.arange(400, dtype=np.uint16) % 4, (1, 256, 1)
+    means = rng.normal(size=(4, 256))
+    means[3] = 0.9 * means[0] + 0.45 * means[3]
+    rows = means[labels] + rng.normal(size=(len(labels), 256))
+    rows = (rows / np.linalg.norm(rows, axis=1, keepdims=True)).astype(np.float32).reshape(-1, *shape)
+    model = build_model(resolve_layers(["dense classes"], shape, 4), *NORMALISATION)
+    spec, trainers = TrainSpec(learning_rate=RATE_MIN, weight_decay=DECAY_MAX), []
+    for number, classes in enumerate([(0, 1), (2,), (3,)]):
+        own = np.flatnonzero(np.isin(labels[:80], classes))
+        data = Dataset(rows[own], labels[own], rows[own], labels[own], is_own=True)
+        trainers.append(Trainer(spec, 1, model, data, np.arange(len(own)), order_seed=number))
+    swarm = SimSwarm(1, SwarmSettings(time_s=20.0, holds_out_own=True, every_steps=2, blocks=1.0, fragments=1))
+    swarm.is_checked = False
+
+    def workers(machine: Machine) -> InlineWorkers:
+        return InlineWorkers(swarm.world, machine, trainers[int(machine.name)], 2)
+
+    for name in "012":
+        swarm.add(name, () if name == "0" else ("0",), Timing(step_s=0.05), workers)
+    swarm.run(8.0)
+    swarm.stop("2")
+    assert swarm.run(60, lambda: not swarm.alive())
+    is_right = model.evaluate(trainers[0].x, rows[80:], labels[80:]).predictions == labels[80:]
+    assert is_right.reshape(-1, 4).mean(0).min() > 0.92
