@@ -51,7 +51,7 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 from gossip.spec import without_owner
-from gossip.spec.addresses import NONE, joined, typed_addresses
+from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, joined, typed_addresses, with_meeting_points
 from gossip.spec.experiment import backbone_in
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
@@ -89,7 +89,9 @@ class ZmqTransport:
         self.key = keys.public
         self._greeting = Greeting(version=__version__, name=name)
         advertise = typed_addresses(advertise)
-        self.address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
+        self.address = self._own = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
+        self._mapped = ""
+        self._points: list[str] = []  # meeting points at which we wait
         self._says_where_it_listens = not advertise
         self._addresses_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
@@ -144,12 +146,27 @@ class ZmqTransport:
         listener = Listener(self._context, self._keys, endpoint, self._intake, self._greeting)
         self._listener = listener
         if self._says_where_it_listens:
-            self.address = self._address_of(listener)
+            self._own = self._address_of(listener)
+            self.address = self._advertised()
             self._addresses_at = self._clock() + ADDRESSES_EVERY_S
         self.endpoint = f"tcp://{listener.host}:{listener.port}"
         for source in (listener.zap, listener.monitor, listener.socket):
             self._poller.register(source, zmq.POLLIN)
         self._admit()
+
+    def wait_at(self, points: Sequence[str]) -> None:
+        """Register at these meeting points, HOST:PORT each, until `close`, and advertise them. Does not wait."""
+        self._points = list(dict.fromkeys([*self._points, *points]))[:MEETING_POINTS_MAX]
+        self._addresses_at = -math.inf
+        self.address = self._advertised()
+
+    def set_mapped_address(self, address: str) -> None:
+        """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
+
+        `address` has it after the next `poll`, which returns AddressChanged, or after `wait_at`.
+        """
+        self._mapped, self._addresses_at = address, -math.inf
+        self.wake()
 
     # What the engine calls
 
@@ -190,6 +207,11 @@ class ZmqTransport:
             self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", str(error)))
             return
         self._dialed[peer] = link
+
+    def punch(self, peer: bytes, address: str, dials: bool) -> None:
+        """Carry out a `Punch`."""
+        if dials:
+            self.dial(peer, address)
 
     def try_address(self, peer: bytes, address: str) -> None:
         """Test whether `peer` answers at `address`, without a link. AddressTried follows within 3 s."""
@@ -342,10 +364,16 @@ class ZmqTransport:
 
     def _check_addresses(self, now: float) -> None:
         self._addresses_at = now + ADDRESSES_EVERY_S
-        address = self._address_of(self._listener) if self._listener is not None else ""
-        if address not in ("", self.address) and not address.startswith("127."):  # all it has while it is offline
+        if self._listener is not None and self._says_where_it_listens:
+            own = self._address_of(self._listener)
+            if own and not own.startswith("127."):  # all it has while it is offline
+                self._own = own
+        if (address := self._advertised()) != self.address:
             self.address = address
             self._inputs.append(AddressChanged(address))
+
+    def _advertised(self) -> str:
+        return with_meeting_points(",".join(filter(None, (self._mapped, self._own))), self._points)
 
     @staticmethod
     def _address_of(listener: Listener) -> str:

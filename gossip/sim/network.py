@@ -406,6 +406,10 @@ class SimTransport:
     def dial(self, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
         self._network.dial(self.key, peer, address, connect_s)
 
+    def punch(self, peer: bytes, address: str, dials: bool) -> None:
+        if dials:
+            self._network.dial(self.key, peer, address)
+
     def try_address(self, peer: bytes, address: str) -> None:
         self._network.try_address(self.key, peer, address)
 

@@ -10,8 +10,10 @@ import re
 from collections.abc import Iterable
 
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
+from gossip.protocol.interface.routes import through
 
 ADDRESSES_MAX = 4  # per node; together they have ADDRESS_CHARS_MAX characters at most
+MEETING_POINTS_MAX = ADDRESSES_MAX - 1  # per node: each takes the place of an address
 NONE = "none"  # instead of an address: nobody can dial this node, it only dials others
 ADDRESS_EXPECTED = (
     f"HOST:PORT of at most {ADDRESS_CHARS_MAX} characters, like 192.0.2.7:7700 or [2001:db8::7]:7700, "
@@ -53,6 +55,13 @@ def joined(addresses: Iterable[str]) -> str:
         if len(kept) < ADDRESSES_MAX and len(",".join([*kept, address])) <= ADDRESS_CHARS_MAX:
             kept.append(address)
     return ",".join(kept)
+
+
+def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
+    """A node's addresses, then those through its meeting points. Where not all fit, the last of the former give way."""
+    last = joined(map(through, points))
+    kept = joined(filter(None, [*last.split(","), *addresses.split(",")])).removeprefix(last).removeprefix(",")
+    return ",".join(filter(None, (kept, last)))
 
 
 def typed_addresses(text: str) -> str:

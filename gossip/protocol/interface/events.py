@@ -19,6 +19,7 @@ from gossip.protocol.interface.wire_events import (
     LinkDown,
     LinkRefused,
     LinkUp,
+    Punch,
     ShutOut,
     TryAddress,
 )
@@ -468,5 +469,5 @@ Effect = (
     | SetLearningRate | SetRateScale | SetNonIid | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
     | TakeSnapshot | RetainClasses
-    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon
+    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
 )  # fmt: skip

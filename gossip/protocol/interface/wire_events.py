@@ -8,9 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import Route
 
 REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
 DIAL_PATIENCE_S = 3.0  # timeout of a dial, up to the peer's welcome
+PUNCH_S = 1.5  # for which both ends of a Punch try to connect
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +22,19 @@ class Dial:
     peer: bytes
     address: str  # one HOST:PORT
     connect_s: float = DIAL_PATIENCE_S  # how long the other machine may take to accept the connection
+
+
+@dataclass(frozen=True, slots=True)
+class Punch:
+    """Effect: open a link by TCP simultaneous open, while `peer` does the same towards us.
+
+    The end that `dials` sends the hello, and gets LinkUp or LinkRefused within PUNCH_S + DIAL_PATIENCE_S. The other end
+    gets LinkUp as for any incoming link, or nothing.
+    """
+
+    peer: bytes
+    address: str  # IP:PORT from which a common neighbour sees the peer connect
+    dials: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +71,8 @@ class LinkUp:
     address: str  # where it was dialed, or where it says it listens; "" for one that only dials out
     # The default is a simulated peer's: it has the features of this version.
     greeting: Greeting = field(default=Greeting(), compare=False)
+    route: Route = field(default=Route.DIALED, compare=False)
+    seen: str = field(default="", compare=False)  # IP:PORT of the connection's other end; "" if relayed or unknown
 
 
 @dataclass(frozen=True, slots=True)
