@@ -216,7 +216,7 @@ class Node:
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
             effects += self.donor.point_elsewhere(event.peer)
-        effects += self.links.on_link_up(event.peer, event.dialed, now, event.address)
+        effects += self.links.on_link_up(event.peer, event.dialed, now, event.address, event.route)
         effects += self.life.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
         effects += self.commands.on_link_up(event.peer, now)

@@ -21,6 +21,7 @@ from gossip.protocol.connections.reachability import Reachability
 from gossip.protocol.connections.split_detection import SplitDetection
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Parting, State, Update
+from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, ShutOut
 from gossip.protocol.members.membership import Membership, is_trained
 
@@ -72,6 +73,7 @@ class Links:
         self._rng = rng
         self.up: dict[bytes, float] = {}  # peer -> when the link opened; without links that we have closed
         self.spared: Callable[[], list[bytes]] = list  # peers that a state is sent to or received from: never rotated
+        self._routes: dict[bytes, Route] = {}  # of open links
         self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
         self._dialing: dict[bytes, str] = {}
@@ -84,6 +86,11 @@ class Links:
         self._rotate_at: float | None = None
         self._next_check_at = 0.0
         self._next_lost_at = 0.0
+
+    @property
+    def relayed(self) -> int:
+        """How many of our links a meeting point relays."""
+        return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
     def next_deadline(self) -> float:
         return self._next_check_at
@@ -116,7 +123,9 @@ class Links:
                 effects.append(self._dial(peer, address))
         return effects
 
-    def on_link_up(self, peer: bytes, dialed: bool, now: float, address: str = "") -> list[Effect]:
+    def on_link_up(
+        self, peer: bytes, dialed: bool, now: float, address: str = "", route: Route = Route.DIALED
+    ) -> list[Effect]:
         """address: where the peer was dialed, or where it says that it listens."""
         self._dialing.pop(peer, None)
         self._parting.pop(peer, None)
@@ -124,8 +133,8 @@ class Links:
         self._logged_refusals = {place: logged for place, logged in self._logged_refusals.items() if place[0] != peer}
         if peer in self.up:
             return []
-        self.up[peer] = now
-        effects: list[Effect] = [Emit("link_up", {"peer": peer.hex()[:8], "dialed": dialed})]
+        self.up[peer], self._routes[peer] = now, route
+        effects: list[Effect] = [Emit("link_up", {"peer": peer.hex()[:8], "dialed": dialed, "route": route.value})]
         effects += self.reachability.on_link_up(peer, dialed, address, now)
         member = self._membership.members.get(peer)
         if member is not None and member.state == State.DEAD:
@@ -141,6 +150,7 @@ class Links:
     def on_link_down(self, peer: bytes, now: float, reason: str) -> list[Effect]:
         self._parting.pop(peer, None)
         self._dialing.pop(peer, None)
+        self._routes.pop(peer, None)
         self.reachability.on_link_down(peer)
         if self.up.pop(peer, None) is None:
             return []

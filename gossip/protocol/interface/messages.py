@@ -138,6 +138,7 @@ class Status:
     frozen_sketch: bytes = b""
     buffer_sketch: bytes = b""
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
+    relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
@@ -158,6 +159,7 @@ class Status:
         )
         _require(0 <= min(counts) and max(counts) <= COUNT_MAX, "a count of the status is out of range")
         _require(0 <= self.links < 2**16 and 0 <= self.members < 2**32, "links or members is out of range")
+        _require(0 <= self.relayed_links < 2**16, "relayed links are out of range")
         _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
         _require(0 <= self.speed < 64, "a speed is out of range")
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
