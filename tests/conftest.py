@@ -9,7 +9,9 @@ import hypothesis
 import pytest
 
 # Tests start in this order, and all others after them. With short tests at the end, no worker is left running alone.
-LONGEST_FIRST = ("tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/system/", "tests/torch/")
+LONGEST_FIRST = (
+    "tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/", "tests/torch/",
+)  # fmt: skip
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -109,9 +109,9 @@ def machines(count: int) -> Iterator[Machines]:
             raise NoMachinesError(f"needs network namespaces, veth and bridges: {why}") from error
         yield Machines(found, switch)
     finally:
-        with _undisturbed():
+        with undisturbed():
             for name in (*(machine.name for machine in found), switch):
-                _remove(name)
+                remove(name)
 
 
 def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
@@ -137,7 +137,8 @@ def make(machine: Machine) -> None:
     subprocess.run([*machine.prefix, "sysctl", "-qw", reno], check=True, capture_output=True, text=True)
 
 
-def _remove(namespace: str) -> None:
+def remove(namespace: str) -> None:
+    """Delete a namespace that we have made, and kill the processes in it."""
     pids = subprocess.run(["ip", "netns", "pids", namespace], check=False, capture_output=True, text=True).stdout
     for pid in pids.split():
         with contextlib.suppress(ProcessLookupError):
@@ -146,7 +147,7 @@ def _remove(namespace: str) -> None:
 
 
 @contextlib.contextmanager
-def _undisturbed() -> Iterator[None]:
+def undisturbed() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM: a clean-up that is cut short would leave namespaces behind."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
