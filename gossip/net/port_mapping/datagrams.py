@@ -1,0 +1,40 @@
+"""One request to the router over UDP, repeated until it is answered. PCP and NAT-PMP both work this way."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Iterator
+
+from gossip.net.port_mapping.gateway import Gateway
+from gossip.net.port_mapping.interface import NoAnswerError
+
+_TRIES = 3
+_DATAGRAM_BYTES_MAX = 2048  # PCP allows 1,100; an answer to a UPnP search has about 400
+
+
+def ask(gateway: Gateway, request: bytes, is_answer: Callable[[bytes], bool], timeout_s: float) -> bytes:
+    """The first datagram from the gateway's port that `is_answer` accepts. Raises NoAnswerError."""
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+            udp.connect((gateway.host, gateway.pcp_port))  # the kernel drops what any other address sends
+            for answer, _ in answers(udp, lambda: udp.send(request), timeout_s):
+                if is_answer(answer):
+                    return answer
+    except OSError as error:
+        raise NoAnswerError(f"the router at {gateway.host} takes no requests ({error})") from error
+    raise NoAnswerError(f"the router at {gateway.host} does not answer")
+
+
+def answers(udp: socket.socket, send: Callable[[], object], timeout_s: float) -> Iterator[tuple[bytes, str]]:
+    """Each datagram that arrives within `timeout_s`, with its sender's host. Calls `send` at doubling intervals."""
+    for attempt in range(_TRIES):
+        send()
+        deadline = time.monotonic() + timeout_s * 2**attempt / (2**_TRIES - 1)
+        while (left_s := deadline - time.monotonic()) > 0:
+            udp.settimeout(left_s)
+            try:
+                datagram, (host, _) = udp.recvfrom(_DATAGRAM_BYTES_MAX)
+            except TimeoutError:
+                break
+            yield datagram, host

@@ -1,0 +1,58 @@
+"""What the three protocols have in common: a client, the lease that it gets, and the ways in which it fails."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+from typing import NamedTuple, Protocol
+
+from gossip.errors import NetworkError
+
+
+class Lease(NamedTuple):
+    """The router forwards `host`:`port`, its outside address, for `lifetime_s` seconds from the request."""
+
+    host: IPv4Address
+    port: int
+    lifetime_s: int
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+class Client(Protocol):
+    """Maps one port of this machine at one router. Both methods raise MappingError."""
+
+    protocol: str
+
+    def request(self, outside_port: int, lifetime_s: int) -> Lease:
+        """Create or renew the mapping. The router may grant another port and another lifetime."""
+
+    def remove(self) -> None:
+        """Remove the mapping that `request` made last."""
+
+
+class MappingError(NetworkError):
+    """No port was mapped. The text is the cause, as part of a sentence."""
+
+
+class NoAnswerError(MappingError):
+    """The router does not speak this protocol, or did not answer in time."""
+
+
+class NoPublicAddressError(MappingError):
+    """The router's outside address cannot be reached from the internet, so that no protocol can help."""
+
+    def __init__(self, host: IPv4Address | None = None) -> None:
+        super().__init__(
+            f"the router's own address, {host}, is not public, so it is behind another router (double NAT)"
+            if host and not host.is_unspecified
+            else "the router has no public address, so it is offline or behind another router (double NAT)"
+        )
+
+
+def require_public(host: IPv4Address) -> IPv4Address:
+    """`host`. Raises NoPublicAddressError if it is private, reserved, or a provider's (100.64.0.0/10)."""
+    if not host.is_global or host.is_multicast:
+        raise NoPublicAddressError(host)
+    return host

@@ -1,0 +1,169 @@
+"""Keeps one port mapped at the router: tries each protocol, renews the lease, and removes it at the end.
+
+One thread makes all requests, so that a router that stalls cannot hold up `open` or `close`.
+A renewal is the same request as the first, so it also repairs what a restarted router has forgotten.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from gossip.errors import NetworkError
+from gossip.net.port_mapping.gateway import Gateway, default_gateway
+from gossip.net.port_mapping.interface import (
+    Client,
+    Lease,
+    MappingError,
+    NoAnswerError,
+    NoPublicAddressError,
+    require_public,
+)
+from gossip.net.port_mapping.nat_pmp import NatPmpClient
+from gossip.net.port_mapping.pcp import NONCE_BYTES, PcpClient
+from gossip.net.port_mapping.upnp import UpnpClient
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timing:
+    """How long a mapping lasts, and how long the router is waited for."""
+
+    lease_s: int = 120  # how long a mapping outlives a crash; the least that PCP routers should grant (RFC 6887, 15)
+    renewal_s_min: float = 4.0  # RFC 6887, 11.2.1
+    renewal_s_max: float = 60.0  # also how long a restart or a new address of the router goes unnoticed
+    answer_s: float = 1.25  # for each protocol; a router may delay its answer to a UPnP search by 1 s
+    open_s: float = 6.0  # three silent protocols, and time for UPnP's HTTP requests
+    close_s: float = 0.9
+
+
+class PortMapping:
+    """Has the router forward a TCP port from its public IPv4 address to `port` of this machine.
+
+    `on_change` is called on the mapping's thread: with the new IP:PORT, or with "" when the mapping is lost.
+    A lost mapping is asked for again until `close`. `protocol` is "PCP", "NAT-PMP" or "UPnP" once `open` has returned.
+    """
+
+    def __init__(
+        self,
+        port: int,
+        on_change: Callable[[str], None],
+        *,
+        find_gateway: Callable[[], Gateway] = default_gateway,
+        timing: Timing | None = None,
+    ) -> None:
+        if not 0 < port < 65536:  # to a router, port 0 means all ports
+            raise NetworkError(f"cannot open port {port} on the router: expected a port from 1 to 65535")
+        self.protocol = ""
+        self._port = self._outside_port = port
+        self._on_change = on_change
+        self._find_gateway = find_gateway
+        self._timing = timing or Timing()
+        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._held: tuple[Gateway, Client] | None = None
+        self._first: Future[str] = Future()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="port-mapping", daemon=True)
+
+    def open(self) -> str:
+        """Map the port, and return the outside IP:PORT. Call it once. Blocks for `Timing.open_s` at most.
+
+        Raises NetworkError with the cause and the ways out. Nothing is renewed or left mapped then.
+        """
+        self._thread.start()
+        try:
+            return self._first.result(self._timing.open_s)
+        except (MappingError, TimeoutError) as error:
+            self._closed.set()
+            cause = str(error) or f"the router did not finish answering within {self._timing.open_s:g} s"
+            where = "on every router on the way" if isinstance(error, NoPublicAddressError) else "on the router"
+            raise NetworkError(
+                f"cannot open port {self._port}: {cause}; use a meeting point (--meet HOST:PORT), "
+                f"or forward TCP port {self._port} by hand {where} and pass --advertise"
+            ) from error
+
+    def close(self) -> None:
+        """Remove the mapping. Returns within a second, and may be called again, or without `open`."""
+        self._closed.set()
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(self._timing.close_s)
+
+    def _run(self) -> None:
+        try:
+            lease = self._map()
+        except Exception as error:  # open() raises it
+            self._first.set_exception(error)
+        else:
+            self._first.set_result(lease.address)
+            self._renew_until_closed(lease)
+        finally:
+            if self._held:
+                _remove(self._held[1])
+
+    def _renew_until_closed(self, lease: Lease) -> None:
+        """Renew when half of the remaining time has passed. A mapping counts as lost once that time has run out."""
+        timing, reported = self._timing, lease.address
+        expires_at = time.monotonic() + min(lease.lifetime_s, timing.lease_s)
+        while True:
+            wait_s = (expires_at - time.monotonic()) / 2 if reported else timing.renewal_s_max
+            if self._closed.wait(min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)):
+                return
+            try:
+                lease = self._map()
+            except NoPublicAddressError:
+                address = ""
+            except MappingError:
+                address = reported if time.monotonic() < expires_at else ""
+            else:
+                address, expires_at = lease.address, time.monotonic() + min(lease.lifetime_s, timing.lease_s)
+            if address != reported and not self._closed.is_set():
+                reported = address
+                self._on_change(address)
+
+    def _map(self) -> Lease:
+        """A lease from the first protocol that grants one. Raises MappingError."""
+        gateway = self._find_gateway()
+        refusals = []
+        for client in self._clients(gateway):
+            if self._closed.is_set():
+                raise MappingError("the request was cancelled")
+            try:
+                lease = self._request(client)
+            except NoAnswerError:
+                continue
+            except NoPublicAddressError:
+                raise
+            except MappingError as error:
+                refusals.append(str(error))
+            else:
+                self._held, self._outside_port, self.protocol = (gateway, client), lease.port, client.protocol
+                return lease
+        if refusals:
+            raise MappingError(f"the router at {gateway.host} refused ({', '.join(refusals)})")
+        raise MappingError(
+            f"the router at {gateway.host} does not answer PCP, NAT-PMP or UPnP (they may be turned off)"
+        )
+
+    def _clients(self, gateway: Gateway) -> list[Client]:
+        """The one that holds the mapping, then new ones: after a restart, a router's UPnP may be at another port."""
+        held = [self._held[1]] if self._held and self._held[0] == gateway else []
+        given = (gateway, self._port, self._timing.answer_s)
+        return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]
+
+    def _request(self, client: Client) -> Lease:
+        try:
+            lease = client.request(self._outside_port, self._timing.lease_s)
+            require_public(lease.host)
+        except NoPublicAddressError:
+            _remove(client)
+            raise
+        return lease
+
+
+def _remove(client: Client) -> None:
+    with contextlib.suppress(MappingError):  # the lease runs out instead
+        client.remove()

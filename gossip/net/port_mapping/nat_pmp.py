@@ -1,0 +1,67 @@
+"""A client of the NAT Port Mapping Protocol (RFC 6886), for one TCP port.
+
+The protocol has no nonce. An answer counts if it comes from the gateway to the request's random source port.
+"""
+
+from __future__ import annotations
+
+import struct
+from ipaddress import IPv4Address
+
+from gossip.net.port_mapping.datagrams import ask
+from gossip.net.port_mapping.gateway import Gateway
+from gossip.net.port_mapping.interface import Lease, MappingError, require_public
+
+_VERSION, _ADDRESS, _MAP_TCP, _RESPONSE = 0, 0, 2, 0x80
+_MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
+_HEADER = struct.Struct("!BBH4x")  # of every response: version, opcode, result
+_HOST = struct.Struct("!I")  # section 3.2
+_MAPPING = struct.Struct("!HHI")  # inside port, outside port, lifetime
+_RESULTS = {  # section 3.5
+    1: "unsupported version",
+    2: "not authorized",
+    3: "network failure, as when it is offline or behind another router",
+    4: "no resources",
+}
+
+
+class NatPmpClient:
+    """See `Client`."""
+
+    protocol = "NAT-PMP"
+
+    def __init__(self, gateway: Gateway, port: int, timeout_s: float) -> None:
+        self._gateway = gateway
+        self._port = port
+        self._timeout_s = timeout_s
+
+    def request(self, outside_port: int, lifetime_s: int) -> Lease:
+        (number,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
+        host = require_public(IPv4Address(number))
+        _, port, granted_s = self._map(outside_port, lifetime_s)
+        if not (port and granted_s):
+            raise MappingError("NAT-PMP: no port granted")
+        return Lease(host, port, granted_s)
+
+    def remove(self) -> None:
+        self._map(outside_port=0, lifetime_s=0)
+
+    def _map(self, outside_port: int, lifetime_s: int) -> tuple[int, ...]:
+        request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self._port, outside_port, lifetime_s)
+        return self._ask(request, _MAPPING, begins_with=self._port.to_bytes(2))
+
+    def _ask(self, request: bytes, body: struct.Struct, begins_with: bytes = b"") -> tuple[int, ...]:
+        """The fields of the answer's `body`. A refusal may come without one."""
+
+        def is_answer(answer: bytes) -> bool:
+            if len(answer) < _HEADER.size:
+                return False
+            version, opcode, result = _HEADER.unpack_from(answer)
+            has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(begins_with, _HEADER.size)
+            return (version, opcode) == (_VERSION, _RESPONSE | request[1]) and (result != 0 or has_body)
+
+        answer = ask(self._gateway, request, is_answer, self._timeout_s)
+        _, _, result = _HEADER.unpack_from(answer)
+        if result:
+            raise MappingError(f"NAT-PMP: {_RESULTS.get(result, f'error {result}')}")
+        return body.unpack_from(answer, _HEADER.size)

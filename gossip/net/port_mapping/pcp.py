@@ -1,0 +1,80 @@
+"""A client of the Port Control Protocol (RFC 6887): the MAP opcode for one TCP port, over IPv4."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from ipaddress import IPv4Address, IPv6Address
+
+from gossip.net.port_mapping.datagrams import ask
+from gossip.net.port_mapping.gateway import Gateway
+from gossip.net.port_mapping.interface import Lease, MappingError, NoAnswerError
+from gossip.net.tcp import source_address
+
+NONCE_BYTES = 12
+
+_VERSION, _MAP, _RESPONSE = 2, 1, 0x80
+_UNSUPPORTED_VERSION = 1
+_REQUEST_HEADER = struct.Struct("!BB2xI16s")  # version, opcode, lifetime, client's address (section 7.1)
+_RESPONSE_HEADER = struct.Struct("!BBxBI16x")  # version, opcode, result, lifetime (section 7.2)
+_MAPPING = struct.Struct("!12sB3xHH16s")  # nonce, protocol, inside port, outside port and address (section 11.1)
+_RESULTS = {  # section 7.4
+    2: "not authorized",
+    7: "network failure",
+    8: "no resources",
+    10: "quota exceeded",
+    11: "no outside port",
+    12: "another router is in between",
+}
+
+
+class PcpClient:
+    """See `Client`. The router lets only requests with the same `nonce` renew or remove a mapping."""
+
+    protocol = "PCP"
+
+    def __init__(self, gateway: Gateway, port: int, timeout_s: float, nonce: bytes) -> None:
+        self._gateway = gateway
+        self._port = port
+        self._timeout_s = timeout_s
+        self._nonce = nonce
+
+    def request(self, outside_port: int, lifetime_s: int) -> Lease:
+        answer = self._map(outside_port, lifetime_s)
+        *_, granted_s = _RESPONSE_HEADER.unpack_from(answer)
+        *_, port, host = _MAPPING.unpack_from(answer, _RESPONSE_HEADER.size)
+        if not (port and granted_s):
+            raise MappingError("PCP: no port granted")
+        return Lease(IPv6Address(host).ipv4_mapped or IPv4Address(0), port, granted_s)
+
+    def remove(self) -> None:
+        self._map(outside_port=0, lifetime_s=0)
+
+    def _map(self, outside_port: int, lifetime_s: int) -> bytes:
+        own = source_address(socket.AF_INET, self._gateway.host) or "0.0.0.0"
+        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(own))
+        request += _MAPPING.pack(self._nonce, socket.IPPROTO_TCP, self._port, outside_port, _as_ipv6("0.0.0.0"))
+        answer = ask(self._gateway, request, lambda one: _is_other_version(one) or self._is_ours(one), self._timeout_s)
+        if _is_other_version(answer):
+            raise NoAnswerError(f"the router at {self._gateway.host} does not speak PCP")
+        _, _, result, _ = _RESPONSE_HEADER.unpack_from(answer)
+        if result:
+            raise MappingError(f"PCP: {_RESULTS.get(result, f'error {result}')}")
+        return answer
+
+    def _is_ours(self, answer: bytes) -> bool:
+        if len(answer) < _RESPONSE_HEADER.size + _MAPPING.size:
+            return False
+        version, opcode, _, _ = _RESPONSE_HEADER.unpack_from(answer)
+        nonce, protocol, port, _, _ = _MAPPING.unpack_from(answer, _RESPONSE_HEADER.size)
+        expected = (_VERSION, _RESPONSE | _MAP, self._nonce, socket.IPPROTO_TCP, self._port)
+        return (version, opcode, nonce, protocol, port) == expected
+
+
+def _is_other_version(answer: bytes) -> bool:
+    """A router with only NAT-PMP says so in its own format, without the nonce (section 9)."""
+    return len(answer) >= 4 and answer[0] != _VERSION and answer[3] == _UNSUPPORTED_VERSION
+
+
+def _as_ipv6(host: str) -> bytes:
+    return IPv6Address(f"::ffff:{host}").packed

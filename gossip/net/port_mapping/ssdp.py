@@ -1,0 +1,47 @@
+"""Finds the address of the router's UPnP description, by an SSDP search (UPnP Device Architecture 1.1, section 1.3).
+
+miniupnpc's own search is not used: it fetches whatever address any device on the network names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import socket
+
+from gossip.net.port_mapping.datagrams import answers
+from gossip.net.port_mapping.gateway import Gateway
+from gossip.net.port_mapping.interface import NoAnswerError
+from gossip.net.tcp import source_address
+
+_DEVICE = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # later versions answer to it too
+_LOCATION = re.compile(rb"^location:[ \t]*([!-~]+)[ \t]*\r?$", re.IGNORECASE | re.MULTILINE)
+
+
+def find_description(gateway: Gateway, timeout_s: float) -> str:
+    """A URL on the gateway, named by the gateway. Raises NoAnswerError."""
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+            own = source_address(socket.AF_INET, gateway.host) or "0.0.0.0"
+            udp.bind((own, 0))
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(own))
+            for answer, sender in answers(udp, lambda: _search(udp, gateway), timeout_s):
+                location = _LOCATION.search(answer)
+                if sender == gateway.host and location and is_on(gateway, location[1].decode()):
+                    return location[1].decode()
+    except OSError as error:
+        raise NoAnswerError(f"the router at {gateway.host} cannot be searched for ({error})") from error
+    raise NoAnswerError(f"the router at {gateway.host} does not answer")
+
+
+def is_on(gateway: Gateway, url: str) -> bool:
+    """Whether a request for `url` goes to the gateway."""
+    return re.match(rf"http://{re.escape(gateway.host)}(:[0-9]{{1,5}})?/", url) is not None
+
+
+def _search(udp: socket.socket, gateway: Gateway) -> None:
+    """Routers with UPnP 1.0 answer only to multicast, which some networks block. So both are tried."""
+    for host in filter(None, (gateway.host, gateway.ssdp_group)):
+        lines = ["M-SEARCH * HTTP/1.1", f"HOST: {host}:{gateway.ssdp_port}", 'MAN: "ssdp:discover"', "MX: 1"]
+        with contextlib.suppress(OSError):
+            udp.sendto("\r\n".join([*lines, f"ST: {_DEVICE}", "", ""]).encode(), (host, gateway.ssdp_port))
