@@ -42,7 +42,7 @@ from gossip.commands import (
     warmup,
 )
 from gossip.commands import ticket as tickets
-from gossip.commands.options import sample
+from gossip.commands.options import meet, open_port, sample
 from gossip.commands.sections import SectionedGroup
 
 as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
@@ -91,7 +91,7 @@ def cli() -> None:
 )
 @click.option(
     "--listen",
-    help='Address to accept connections on, or "none".  [default: tcp://0.0.0.0:7700; with --join, any free port]',
+    help='Address to accept connections on, or "none".  [default: 7700, IPv4 and IPv6; with --join, any free port]',
 )
 @click.option(
     "--advertise",
@@ -99,6 +99,8 @@ def cli() -> None:
     metavar="HOST:PORT,...",
     help='Address where others reach this node, if it differs from --listen; "none" if they cannot.',
 )
+@open_port
+@meet
 @click.option("--shard", type=click.IntRange(min=0), help="Shard to train on.  [default: random, from the node's key]")
 @click.option(
     "--key",
@@ -147,6 +149,8 @@ def node(
     ticket: str,
     listen: str | None,
     advertise: str,
+    open_port: bool | None,
+    meet: tuple[str, ...],
     shard: int | None,
     key_file: Path | None,
     secret_file: Path | None,
@@ -171,7 +175,7 @@ def node(
     """Start a node in a new swarm, or join an existing one.
 
     SPEC starts a new swarm, and --join TICKET joins one. The node prints the command that lets another machine join:
-    gossip node --join TICKET.
+    gossip node --join TICKET. Behind a home router, the first node needs --open-port or --meet.
 
     DATA is a folder of your own pictures, or a table. It stays on this machine, except for the samples that you
     send with --share (with a backbone, their features). `gossip node pictures --classes cat,dog,fox` starts such a
@@ -195,6 +199,8 @@ def node(
         raise click.UsageError("--join: the ticket is empty; gossip ticket RUN prints one, on a machine of the swarm")
     if secret_file and key_file and not ticket:
         raise click.UsageError("--key: the first node takes its key from the --secret file; leave out --key")
+    if (listen or "").strip().lower() == "none" and (open_port or meet not in ((), ("none",))):
+        raise click.UsageError("--meet and --open-port need a node that listens; leave out --listen none")
     brought = spec if spec and not is_known(spec) and is_own_data(spec) else None
     if (classes or time) and (ticket or not brought):
         raise click.UsageError("--classes and --time go with DATA that begins a swarm: gossip node DATA --classes a,b")
@@ -230,6 +236,8 @@ def node(
     options = NodeOptions(
         listen=listen or "",
         advertise=advertise,
+        meet=meet,
+        open_port=open_port,
         ticket=ticket,
         shard=shard,
         data_dir=data_dir,
@@ -242,6 +250,7 @@ def node(
         follow=follow,
         waits_for_others=wait_for_others,
         on_home=getattr(console, "move_in", lambda run: None),
+        on_notice=getattr(console, "on_notice", lambda line: None),
         own=bring,
         brought=str(brought.expanduser().resolve()) if brought else "",
         share=share,

@@ -21,6 +21,8 @@ def words_of(context: click.Context) -> list[str]:
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
         is_given = value not in (None, "") and value is not False  # `is`: 0 == False, and --shard 0 is a value
+        if value is False and parameter.secondary_opts:
+            words.append(parameter.secondary_opts[0])
         if parameter.name in NOT_PASSED_ON or not is_given:
             continue
         for each in value if isinstance(value, tuple) else (value,):
@@ -50,6 +52,8 @@ def start(words: list[str], ticket: str, as_json: bool) -> None:
     click.echo(f"stop   gossip stop {run}")
     if started.ticket:
         click.echo(f"join   on another machine:\ngossip node --join {started.ticket}")
+    for notice in started.notices:
+        click.echo(notice)
     if as_json:
         found = {"run": str(started.run), "pid": started.pid, "ticket": started.ticket, "began": started.began}
         click.echo(strict_json(found))

@@ -1,4 +1,4 @@
-"""What several commands share: the option --sample, durations, a port to listen on, and compiling kernels."""
+"""What several commands share: options such as --meet, durations, a port to listen on, and compiling kernels."""
 
 from __future__ import annotations
 
@@ -21,6 +21,31 @@ sample = click.option(
         "seed decides which samples. Overrides data.sample in the file."
     ),
 )
+meet = click.option(
+    "--meet",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    callback=lambda context, option, texts: _meeting_points(texts),
+    help=(
+        "Meeting point through which others reach this node behind a router: a machine that runs gossip meet. Up to "
+        '3, or "none".  [default: those that the ticket names; port 7701]'
+    ),
+)
+open_port = click.option(
+    "--open-port/--no-open-port",
+    default=None,
+    help="Ask the router to forward a port to this node while it runs (PCP, NAT-PMP or UPnP).  [default: no]",
+)
+
+
+def _meeting_points(texts: tuple[str, ...]) -> tuple[str, ...]:
+    if not texts:
+        return ()
+    from gossip.spec.addresses import typed_meeting_points
+
+    if not (points := typed_meeting_points(texts)):
+        raise click.BadParameter("it is empty; expected HOST or HOST:PORT of a machine that runs gossip meet")
+    return points
 
 
 def _sampled(text: str) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.commands.options import meet, open_port
 
 
 @click.command()
@@ -19,10 +20,14 @@ from gossip.commands.background import STOP_PATIENCE_S, stop_here
 )
 @click.option("--run-dir", default="", help="Folder for the run, if SPEC or a ticket starts a new one.")
 @click.option("--listen", default="", help="Address on which the new node accepts connections, now and after restarts.")
+@open_port
+@meet
 @click.option(
     "--install", "is_installed", is_flag=True, help="Write the unit to ~/.config/systemd/user instead of printing it."
 )
-def unit(what: str, ticket: str, run_dir: str, listen: str, is_installed: bool) -> None:
+def unit(
+    what: str, ticket: str, run_dir: str, listen: str, open_port: bool | None, meet: tuple[str, ...], is_installed: bool
+) -> None:
     """Print a systemd user unit that keeps a node running.
 
     The unit restarts the node of RUN after crashes and reboots.
@@ -47,13 +52,23 @@ def unit(what: str, ticket: str, run_dir: str, listen: str, is_installed: bool) 
         words += [
             word for name, value in (("--run-dir", run_dir), ("--listen", listen)) if value for word in (name, value)
         ]
-        run = RunFolder(start_detached(words, ticket).run)
+        words += [word for point in meet for word in ("--meet", point)]
+        words += [] if open_port is None else ["--open-port" if open_port else "--no-open-port"]
+        started = start_detached(words, ticket)
+        for notice in started.notices:
+            click.echo(notice, err=True)
+        run = RunFolder(started.run)
         unit_text(run)  # raises its errors before the node is stopped
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the unit alone
             stop_here(str(run.path), STOP_PATIENCE_S, kill=False, as_json=False)
     else:
         if not what:
             raise SpecError("expected a run's folder, an experiment file, or --join TICKET")
+        if meet or open_port is not None:
+            raise SpecError(
+                "--meet and --open-port go with SPEC or --join. A run keeps those of its last start: give them once "
+                f"to gossip node --run-dir {shlex.quote(what)}"
+            )
         run = RunFolder.open(Path(what))
     if not is_installed:
         click.echo(unit_text(run).encode(), nl=False)  # systemd reads UTF-8, whatever the terminal's encoding

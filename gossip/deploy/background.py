@@ -53,6 +53,7 @@ class DetachedConsole(NodeConsole):
         self._report_fd = report_fd
         self._log: Path | None = None
         self._log_bytes_max = log_bytes_max
+        self._notices: list[str] = []
 
     def move_in(self, run: Path) -> None:
         """The run folder is known: from now on standard output and error go to its node.log.
@@ -72,6 +73,12 @@ class DetachedConsole(NodeConsole):
     def on_ticket(self, ticket: str) -> None:
         self._write(f"{JOIN_LINE}{ticket}")
         self._report(ticket=ticket)
+
+    def on_notice(self, line: str) -> None:
+        """Pass a line that is in the log on to whoever has started this node."""
+        if self._report_fd >= 0:
+            self._notices.append(line)
+            self._report(notices=self._notices)
 
     def _write(self, line: str) -> None:
         super().say(line)
@@ -122,6 +129,7 @@ class Started:
     pid: int
     ticket: str
     began: str
+    notices: tuple[str, ...] = ()  # what it has said of how others reach it
 
 
 def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = PATIENCE_S) -> Started:
@@ -152,7 +160,8 @@ def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = P
             process.terminate()
             raise GossipError(f"the node had not opened its run folder after {patience_s:g} s, and was stopped")
     process.returncode = 0  # keeps Popen from warning that the process still runs
-    return Started(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""))
+    notices = tuple(reports.get("notices", ()))
+    return Started(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""), notices)
 
 
 def _read_reports(fd: int, patience_s: float) -> tuple[dict[str, Any], bool]:

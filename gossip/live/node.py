@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any
@@ -43,6 +44,7 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
+from gossip.spec.addresses import ONE_NETWORK, WAYS_IN, are_for_one_network
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
@@ -103,7 +105,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             console.say(missing)
         if past is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")
-        live.enter(experiment, ticket, secret)
+        live.enter(experiment, ticket, secret, say=partial(_notify, options, console))
         data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
         if isinstance(data, OwnData | GivenData):
             for line in data.story(begins=past is None and ticket is None):
@@ -143,6 +145,11 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
+
+
+def _notify(options: NodeOptions, console: Console, line: str) -> None:
+    console.say(line)
+    options.on_notice(line)
 
 
 def _line_bytes(ledger: Ledger) -> dict[str, int]:
@@ -207,6 +214,8 @@ class _TrainingNode:
             self.transport.watch(sys.stdin.fileno(), self._on_standard_input)
         # Only now: a node that joins with this ticket must get an answer.
         self.console.on_ticket(ticket_of(self.entry, self.transport))
+        if not self.entry.seeds and not self.options.open_port and are_for_one_network([self.transport.address]):
+            _notify(self.options, self.console, f"{ONE_NETWORK} this node with {WAYS_IN}")
         try:
             self.loop.run(self._each_round)
         finally:

@@ -40,6 +40,8 @@ class NodeOptions:
 
     listen: str = ""  # "": as before a restart, else as the experiment says, or, with a ticket, at any free port
     advertise: str = ""
+    meet: tuple[str, ...] = ()  # meeting points to wait at, beside the ticket's, HOST:PORT each; ("none",): at none
+    open_port: bool | None = None  # ask the router for a port; None: as before a restart, else not
     ticket: str = ""  # "" starts a new swarm; with a secret, HOST:PORT of its first node
     secret_file: Path | None = None  # takes the place of tickets
     shard: int | None = None
@@ -52,6 +54,7 @@ class NodeOptions:
     follow: bool = False  # the end of standard input ends the node
     waits_for_others: bool = False  # trains only once a line comes through standard input
     on_home: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
+    on_notice: Callable[[str], object] = lambda line: None  # is called with each line on how others reach the node
     swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes for a new swarm, known to others beforehand; b"": new
     join_within_s: float = JOIN_TIMEOUT_S  # how long to keep dialing members that do not answer yet
     detour: Detour | None = None  # to members that this machine cannot reach by itself

@@ -20,6 +20,7 @@ from gossip.data.partition import shard_of_key
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, SwarmName
 from gossip.identity.person import chosen_name
+from gossip.live.behind_router import BehindRouter
 from gossip.live.node_folder import Addresses, NodeOptions, Past, first_swarm_file, keep_keys
 from gossip.net import wire
 from gossip.net.join import JOIN_TIMEOUT_S, join_swarm
@@ -36,7 +37,7 @@ from gossip.spec import Experiment
 from gossip.spec.addresses import NONE
 from gossip.spec.sections import NodeSpec
 
-ANYWHERE = "tcp://0.0.0.0:0"
+ANYWHERE = "tcp://*:0"
 # Options that a restart keeps, like the shard. What only [node] says is read anew: it may have been changed.
 REMEMBERED = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
 
@@ -96,6 +97,7 @@ class LiveNode:
         self._events: EventFile | None = None
         self.ledger = Ledger()
         self.transport = open_transport(keys, options, self.ledger, machine.announced)
+        self._router = BehindRouter(self.transport, options, machine)
         try:
             listen(self.transport, machine.endpoint, was_here=past is not None)
         except BaseException:
@@ -107,6 +109,7 @@ class LiveNode:
 
     def __exit__(self, *_: object) -> None:
         self.transport.close()
+        self._router.close()
         if self._events is not None:
             with contextlib.suppress(OSError):  # a full disk was reported when it happened
                 self._events.close()
@@ -118,12 +121,17 @@ class LiveNode:
         secret: SharedSecret | None = None,
         *,
         has_state: bool = False,
+        say: Callable[[str], object] = lambda line: None,
     ) -> None:
         """Found a swarm, join the ticket's, or be a member again. Raises NetworkError, SpecError.
 
         experiment: None to take the swarm's. has_state: a node that comes back has its model without a checkpoint.
+        say: prints what a person should know of the router and the meeting points.
         """
         past, within_s = self._past, PATIENCE_S if secret else self._options.join_within_s
+        known = [address for address, _ in ticket.seeds] if ticket else []
+        known += [seed.address for seed in past.swarm.seeds] if past else []
+        self._router.open(known, say, begins=past is None and ticket is None)
         if past is None:
             entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, within_s)
         else:
@@ -264,6 +272,8 @@ def as_before(options: NodeOptions, past: Past) -> NodeOptions:
     return replace(
         options,
         shard=shard if options.shard is None else options.shard,
+        meet=options.meet or tuple(before.get("meet", ())),
+        open_port=before.get("open_port") if options.open_port is None else options.open_port,
         **{key: getattr(options, key) or before.get(key, "") for key in REMEMBERED},
     )
 
@@ -281,8 +291,9 @@ def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
 def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
     """The options to write into run.json, for `as_before`. endpoint: where the node listens; others know that port."""
     is_from_file = not options.listen and not machine.endpoint.endswith(":0")
-    listen = "" if is_from_file else endpoint or NONE
-    return {key: getattr(options, key) for key in REMEMBERED} | {"listen": listen, "shard": options.shard}
+    listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
+    router = {"meet": list(options.meet), "open_port": options.open_port}
+    return {key: getattr(options, key) for key in REMEMBERED} | router | {"listen": listen, "shard": options.shard}
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:

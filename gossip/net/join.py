@@ -7,20 +7,24 @@ none, the experiment. So the engine is made afterwards, complete, and protocol/ 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 
 from gossip.errors import NetworkError
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.routes import described, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
+from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback
 
 JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
 REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
 # Least time for one TCP connection. Where three of a seed's four addresses never answer, the fourth is tried in time.
 CONNECT_S_MIN = 0.75
+THROUGH_POINT_S = 10.0  # for a dial through a meeting point: the call, the punch and the relay take about 6 s
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
-MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY"})
+MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", "NOT_THERE", "BUSY", "NO_RELAY"})
 
 ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
@@ -38,11 +42,22 @@ class _Seed:
         self.refused: dict[str, LinkRefused] = {}  # by address, the latest
         self.is_final = False  # it has refused us for good, at whatever address
         self._address_index = 0
+        self._through_points = [address for address in self.addresses if meeting_point_of(address)]
+
+    @property
+    def needs_s(self) -> float:
+        """The longest that it takes to try each meeting point once; 0 once that is done, or where there is none."""
+        if self.is_final or all(address in self.refused for address in self._through_points):
+            return 0.0
+        return sum(THROUGH_POINT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses)
 
     def dial(self, transport: ZmqTransport) -> None:
         self.dial_at = float("inf")  # until this dial is refused
         patience_s = max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(self.addresses))
-        transport.dial(self.key, self.addresses[self._address_index], patience_s)
+        address = self.addresses[self._address_index]
+        if self._through_points:  # its own addresses rarely work, and the first exchange should not wait for them
+            patience_s = DIAL_PATIENCE_S if address in self._through_points else CONNECT_S_MIN
+        transport.dial(self.key, address, patience_s)
 
     def on_refused(self, refusal: LinkRefused, now: float) -> None:
         self.refused[refusal.address] = refusal
@@ -61,9 +76,9 @@ class _Seed:
 
     def reasons(self, timeout_s: float) -> list[str]:
         """Each address and why it failed, for a person."""
-        heard = [f"{address}: {refusal.code}, {refusal.reason}" for address, refusal in self.refused.items()]
+        heard = [f"{described(address)}: {why.code}, {why.reason}" for address, why in self.refused.items()]
         unheard = [address for address in self.addresses if address not in self.refused and not self.is_final]
-        return heard + [f"{address}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unheard]
+        return heard + [f"{described(address)}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unheard]
 
 
 def join_swarm(
@@ -72,6 +87,7 @@ def join_swarm(
     """Become a member through the first of the ticket's seeds that lets us in; the link to it stays up.
 
     The transport's next `poll` returns the other events of the meantime, that link's LinkUp included.
+    timeout_s: is exceeded where a seed's meeting points have not all been tried by then.
     spec: canonical bytes of the spec we insist on; empty to take the swarm's. Raises NetworkError.
     """
     late_s = time.time() - ticket.expiry
@@ -81,10 +97,13 @@ def join_swarm(
             f"this ticket expired on {expired}; ask a member for a new one (or set this machine's clock)"
         )
     transport.use_permit(ticket.permit, spec)
-    deadline = time.monotonic() + timeout_s
+    began = time.monotonic()
     happened: list[WireEvent] = []
     seeds = {key: _Seed(key, addresses) for addresses, key in reversed(ticket.seeds)}
-    while not _is_decided(seeds) and (now := time.monotonic()) < deadline:
+    while not _is_decided(seeds):
+        now, deadline = time.monotonic(), began + max([timeout_s, *(seed.needs_s for seed in seeds.values())])
+        if now >= deadline:
+            break
         for seed in seeds.values():
             if seed.dial_at <= now:
                 seed.dial(transport)
@@ -101,9 +120,22 @@ def join_swarm(
                 transport.put_back(happened)
                 return welcome
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
-    advice = "" if any(seed.is_final for seed in seeds.values()) else ADVICE
+    advice = "" if any(seed.is_final for seed in seeds.values()) else advice_for(each for each, _ in ticket.seeds)
     told = "; ".join(dict.fromkeys(reasons))
     raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
+
+
+def advice_for(seeds: Iterable[str]) -> str:
+    """Sentences to append to an error, where none of the members at these addresses has answered."""
+    addresses = [address for several in seeds for address in several.split(",")]
+    if are_for_one_network(addresses):
+        return (
+            ". This ticket names only private addresses. From the same network, check that its node still runs. From "
+            f"another, a router is in the way: start that node with {WAYS_IN}"
+        )
+    if any(map(meeting_point_of, addresses)) or all(map(is_loopback, addresses)):
+        return ADVICE
+    return f"{ADVICE}. If they run behind a router or firewall, start one with {WAYS_IN}"
 
 
 def _is_decided(seeds: dict[bytes, _Seed]) -> bool:

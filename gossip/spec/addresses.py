@@ -6,14 +6,17 @@ only; no name is looked up.
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Iterable
 
+from gossip.errors import SpecError
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_of, through
 
 ADDRESSES_MAX = 4  # per node; together they have ADDRESS_CHARS_MAX characters at most
 MEETING_POINTS_MAX = ADDRESSES_MAX - 1  # per node: each takes the place of an address
+MEETING_PORT = 7701  # of a meeting point that is named without a port
 NONE = "none"  # instead of an address: nobody can dial this node, it only dials others
 ADDRESS_EXPECTED = (
     f"HOST:PORT of at most {ADDRESS_CHARS_MAX} characters, like 192.0.2.7:7700 or [2001:db8::7]:7700, "
@@ -23,6 +26,9 @@ ADVERTISE_EXPECTED = (
     f'{ADDRESS_EXPECTED}; up to {ADDRESSES_MAX} of them with commas between; or "{NONE}" for a node that only dials out'
 )
 ENDPOINT_EXPECTED = "tcp://HOST:PORT, like tcp://0.0.0.0:7700 or tcp://[::1]:7700, with a port from 0 to 65535"
+# Parts of the advice for a ticket with private addresses only.
+ONE_NETWORK = "this ticket works in the local network only; for others, start"
+WAYS_IN = "--open-port or --meet HOST, or forward a fixed port to it and add --listen PORT --advertise HOST:PORT"
 
 # Addresses come from peers and tickets too. Only a host name or number and a port may reach libzmq, whose own syntax
 # also has wildcards, interface names and "source;destination".
@@ -34,6 +40,20 @@ _SCOPED = r"\[[0-9A-Fa-f:.]+%[A-Za-z0-9._-]+\]"
 _ENDPOINT = re.compile(rf"tcp://(?P<host>\*|{_SCOPED}|{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
 _PORT = re.compile(r":?[0-9]{1,5}", re.ASCII)
 _PORT_MAX = 65_535
+# Not routed on the internet: RFC 1918, carrier-grade NAT (RFC 6598), unique local (RFC 4193) and link-local addresses.
+_PRIVATE_NETWORKS = tuple(
+    ipaddress.ip_network(network)
+    for network in [
+        "10.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "100.64.0.0/10",
+        "169.254.0.0/16",
+        "fc00::/7",
+        "fe80::/10",
+    ]
+)
+_PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal")
 
 
 def is_address(text: str) -> bool:
@@ -73,6 +93,75 @@ def typed_addresses(text: str) -> str:
     return spelled if spelled == NONE or are_addresses(spelled) else text
 
 
+def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
+    """The meeting points that a user typed, with or without commas, as HOST:PORT each; or ("none",). Raises SpecError.
+
+    option: its name in an error.
+    """
+    texts = [given] if isinstance(given, str) else list(given) if isinstance(given, Iterable) else [given]
+    typed = [each.strip() for text in texts for each in str(text).split(",") if each.strip()]
+    if [text.lower() for text in typed] == [NONE]:
+        return (NONE,)
+    points = tuple(dict.fromkeys(_typed_meeting_point(text, option) for text in typed))
+    if len(points) > MEETING_POINTS_MAX:
+        raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
+    if len(",".join(map(through, points))) > ADDRESS_CHARS_MAX:
+        raise SpecError(f"{option}: these names are too long for a ticket; give fewer, or their IP addresses")
+    return points
+
+
+def _typed_meeting_point(text: str, option: str) -> str:
+    place = _bare(text)
+    if _ip_of(f"{place}:0") is not None and ":" in place:  # an IPv6 address without a port
+        place = f"[{place.strip('[]')}]"
+    point = _typed_address(place if re.search(r":[^]]*$", place) else f"{place}:{MEETING_PORT}")
+    host = point.rpartition(":")[0]
+    is_number = host.startswith("[") or host.replace(".", "").isdigit()
+    ip = _ip_of(point)
+    if not is_address(point) or host == NONE or (is_number and (ip is None or ip.is_unspecified or ip.is_multicast)):
+        raise SpecError(
+            f"{option} {text[:80]!r}: expected HOST or HOST:PORT of a machine that runs `gossip meet`, like "
+            f'meet.example.org or [2001:db8::7]:{MEETING_PORT}; or "{NONE}" alone'
+        )
+    return f"[{ip.compressed}]:{point.rpartition(':')[2]}" if ip is not None and ip.version == 6 else point
+
+
+def is_loopback(address: str) -> bool:
+    """Whether HOST:PORT works on one machine only."""
+    ip = _ip_of(address)
+    return ip.is_loopback if ip is not None else f".{_host_of(address)}".endswith(".localhost")
+
+
+def is_private(address: str) -> bool:
+    """Whether HOST:PORT works only inside one network or machine. One through a meeting point is like that point."""
+    address = meeting_point_of(address) or address
+    if is_loopback(address):
+        return True
+    ip = _ip_of(address)
+    if ip is None:
+        return _host_of(address).endswith(_PRIVATE_DOMAINS)
+    return any(ip in network for network in _PRIVATE_NETWORKS)
+
+
+def are_for_one_network(addresses: Iterable[str]) -> bool:
+    """Whether these members' addresses are all private, and not just those of a trial on one machine."""
+    each = [meeting_point_of(address) or address for several in addresses for address in several.split(",") if address]
+    return all(map(is_private, each)) and not all(map(is_loopback, each))
+
+
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]").partition("%")[0].lower()
+
+
+def _ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """The host of HOST:PORT; None where it is a name."""
+    try:
+        ip = ipaddress.ip_address(_host_of(address))
+    except ValueError:
+        return None
+    return getattr(ip, "ipv4_mapped", None) or ip
+
+
 def typed_endpoint(text: str) -> str:
     """An endpoint that a user typed, in the form tcp://HOST:PORT. A port alone means every address of the machine.
 
@@ -81,7 +170,7 @@ def typed_endpoint(text: str) -> str:
     place = _bare(text)
     if place.lower() == NONE:
         return NONE
-    spelled = f"tcp://0.0.0.0:{place.removeprefix(':')}" if _PORT.fullmatch(place) else f"tcp://{place}"
+    spelled = f"tcp://*:{place.removeprefix(':')}" if _PORT.fullmatch(place) else f"tcp://{place}"
     return spelled if is_endpoint(spelled) else text
 
 

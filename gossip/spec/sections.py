@@ -202,7 +202,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     A command settles them once, with its options. Everybody below it reads them here.
     """
 
-    listen: Annotated[str, Meta(description=ENDPOINT_EXPECTED)] = "tcp://0.0.0.0:7700"
+    # "*" is every IPv4 and IPv6 address. libzmq falls back to IPv4 on a system without IPv6.
+    listen: Annotated[str, Meta(description=ENDPOINT_EXPECTED)] = "tcp://*:7700"
     advertise: Annotated[str, Meta(description=ADVERTISE_EXPECTED)] = ""
     data_dir: Annotated[str, Meta(description="a folder that holds the data files")] = ""
     data_memory: Annotated[

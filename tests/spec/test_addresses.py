@@ -63,8 +63,8 @@ def test_others_are_told_one_spelling_of_an_address(typed: str, told: str) -> No
 @pytest.mark.parametrize(
     ("typed", "endpoint"),
     [
-        ("7700", "tcp://0.0.0.0:7700"),
-        (":7700", "tcp://0.0.0.0:7700"),
+        ("7700", "tcp://*:7700"),
+        (":7700", "tcp://*:7700"),
         ("localhost:7700", "tcp://localhost:7700"),
         (" TCP://*:0/ ", "tcp://*:0"),
         ("[fe80::1%eth0]:7700", "tcp://[fe80::1%eth0]:7700"),

@@ -1,0 +1,80 @@
+"""Lets others reach a node behind a router: it waits at meeting points, and asks the router for a port.
+
+Decides which failures stop a node. One that begins a swarm must not print a ticket that lets nobody in; any other can
+dial its members, and goes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from gossip.errors import NetworkError
+from gossip.live.node_folder import NodeOptions
+from gossip.net.port_mapping import PortMapping
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.routes import meeting_points_in
+from gossip.spec.addresses import NONE, is_loopback
+from gossip.spec.sections import NodeSpec
+
+REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
+
+
+class BehindRouter:
+    """The meeting points and the router's port of one node, from `open` to `close`."""
+
+    def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
+        """transport: listens already, if it is to."""
+        self._transport, self._options, self._machine = transport, options, machine
+        self._own_points = [point for point in options.meet if point != NONE]
+        self._mapping: PortMapping | None = None
+
+    def open(self, known: Iterable[str], say: Callable[[str], object], *, begins: bool) -> None:
+        """Afterwards the transport's address holds every way in. Raises NetworkError.
+
+        known: addresses of members; we wait at their meeting points too. begins: this node begins a swarm.
+        """
+        transport, options = self._transport, self._options
+        if not transport.endpoint:
+            if begins and (self._own_points or options.open_port):
+                raise NetworkError("--meet and --open-port need a node that listens; leave out --listen none")
+            return
+        follows = NONE not in options.meet and self._machine.announced != NONE
+        points = [*self._own_points, *(meeting_points_in(",".join(known)) if follows else ())]
+        if points:
+            transport.wait_at(points)
+        if options.open_port:
+            self._open_port(say, is_needed=begins and not points)
+            transport.wait_at(points)  # takes the router's address into ours at once
+        if self._own_points:
+            self._check_meeting_points(say, is_needed=begins)
+
+    def close(self) -> None:
+        """Have the router close the port. A second call does nothing."""
+        mapping, self._mapping = self._mapping, None
+        if mapping is not None:
+            mapping.close()
+
+    def _open_port(self, say: Callable[[str], object], *, is_needed: bool) -> None:
+        listened = self._transport.endpoint.removeprefix("tcp://")
+        try:
+            if is_loopback(listened):
+                raise NetworkError(f"this node listens at {listened}, which a router cannot reach")
+            self._mapping = PortMapping(int(listened.rpartition(":")[2]), self._transport.set_mapped_address)
+            address = self._mapping.open()
+        except NetworkError as error:
+            self.close()
+            if is_needed:
+                raise NetworkError(f"--open-port: {error}") from error
+            say(f"goes on without an open port: {error}")
+            return
+        self._transport.set_mapped_address(address)
+        say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
+
+    def _check_meeting_points(self, say: Callable[[str], object], *, is_needed: bool) -> None:
+        if not (problem := self._transport.meeting_problem(REGISTER_S)):
+            return
+        if is_needed:
+            raise NetworkError(
+                f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
+            )
+        say(f"goes on without a meeting point, and keeps trying: {problem}")
