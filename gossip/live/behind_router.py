@@ -58,13 +58,13 @@ class BehindRouter:
         listened = self._transport.endpoint.removeprefix("tcp://")
         try:
             if is_loopback(listened):
-                raise NetworkError(f"this node listens at {listened}, which a router cannot reach")
+                raise NetworkError(f"cannot open a port: a router cannot reach {listened}; leave out --listen")
             self._mapping = PortMapping(int(listened.rpartition(":")[2]), self._transport.set_mapped_address)
             address = self._mapping.open()
         except NetworkError as error:
             self.close()
             if is_needed:
-                raise NetworkError(f"--open-port: {error}") from error
+                raise
             say(f"goes on without an open port: {error}")
             return
         self._transport.set_mapped_address(address)
