@@ -35,6 +35,7 @@ SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", 
 MOMENTS = (
     "started", "training", "paused", "resumed", "settling", "killed", "finished", "failed", "finding", "command",
     "far_behind", "restored", "member_dead", "partition_suspected", "checkpoint_failed", "backup_failed", "disk_limit",
+    "cut_off", "reconnected",
 )  # fmt: skip
 KEPT_LONGEST = ("finding", "command")
 MOMENTS_MAX, POINTS_MAX = 400, 1_000  # kept per run, and per curve
@@ -80,6 +81,7 @@ class NodeHistory:
     statuses: list[Event] = field(default_factory=list)  # OF_CURVES of each
     points: list[Event] = field(default_factory=list)  # evaluations, and figures that a job has printed
     links: set[str] = field(default_factory=set)  # the short keys of the peers with which one is up
+    relayed: set[str] = field(default_factory=set)  # those of `links` whose bytes a meeting point copies
     is_late: bool = False  # it joined a run under way
     joined_at: float | None = None  # when it started to train
     ended_at: float | None = None
@@ -127,8 +129,10 @@ class NodeHistory:
                 self.figures |= event
             case "link_up":
                 self.links.add(event.get("peer", ""))
+                (self.relayed.add if event.get("route") == "relayed" else self.relayed.discard)(event.get("peer", ""))
             case "link_down":
                 self.links.discard(event.get("peer", ""))
+                self.relayed.discard(event.get("peer", ""))
             case "killed" | "failed":
                 self._on_end(name, at, event.get("why"))
             case "finished":
@@ -138,6 +142,7 @@ class NodeHistory:
         self.began_at, self.phase = at, "started"
         self.end, self.ended_at, self.why, self.result = "", None, "", None
         self.links.clear()
+        self.relayed.clear()
 
     def _on_status(self, status: Event) -> None:
         has_trained = status.get("samples_per_s") and status.get("step", 0) > self.status.get("step", 0)
@@ -165,7 +170,8 @@ class NodeHistory:
     def _on_end(self, end: str, at: float, why: str | None) -> None:
         self.end, self.ended_at, self.why = end, at, why or ""
         self.links.clear()
-        for name in ("samples_per_s", "links"):
+        self.relayed.clear()
+        for name in ("samples_per_s", "links", "relayed_links"):
             self.figures.pop(name, None)
 
 
@@ -181,7 +187,24 @@ def accuracy_of(result: Event) -> float | None:
 
 
 def accuracy_note(figures: Event) -> str:
-    """What has to be said beside the accuracy of a result or a status, where members have data of their own; or ""."""
+    """What has to be said beside the accuracy of a result or a status; "" for nothing."""
+    return "; ".join(filter(None, (cut_off_note(figures), _own_data_note(figures))))
+
+
+def cut_off_note(figures: Event) -> str:
+    """Says so where a node's result or status, or the result of many nodes, is of a model that was trained alone."""
+    if isinstance(names := figures.get("cut_off"), list) and names:
+        return f"{some_of([str(name) for name in names])} ended cut off from the other members"
+    if not (members := figures.get("cut_off_from")):
+        return ""
+    others = f"{members} member{'' if members == 1 else 's'}"
+    if "outcome" in figures and figures.get("event") != "status":
+        return f"ended cut off from {others}, so this is not the swarm's result"
+    return f"cut off from {others}, so this is not the swarm's model"
+
+
+def _own_data_note(figures: Event) -> str:
+    """What an accuracy leaves out where members have data of their own."""
     kind, untested = figures.get("accuracy_of"), figures.get("untested")
     if kind == "own_copies":
         return OWN_COPIES
@@ -266,7 +289,12 @@ class RunHistory:
     def accuracy_note(self) -> str:
         """What has to be said beside the accuracy in `figures`; "" for nothing."""
         nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
-        return accuracy_note(nodes[0].figures) if nodes else ""
+        if len(nodes) <= 1:
+            return accuracy_note(nodes[0].figures) if nodes else ""
+        alone = [node for node in nodes if node.end not in GONE and node.figures.get("cut_off_from")]
+        how = "ended cut off" if all(node.end for node in alone) else "cut off"
+        note = f"{some_of([node.name for node in alone])} {how} from the other members" if alone else ""
+        return "; ".join(filter(None, (note, _own_data_note(nodes[0].figures))))
 
     def progress(self, samples: float, wanted: float | None) -> float | None:
         """How far a run has come that has ended or is silent. samples: of all nodes. wanted: the experiment's number.

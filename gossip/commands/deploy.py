@@ -350,7 +350,11 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
     # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
     best = max(
         results,
-        key=lambda node: (results[node].get("accuracy_of") != "own_copy", score_to_rank(results[node])),
+        key=lambda node: (
+            results[node].get("accuracy_of") != "own_copy",
+            not results[node].get("cut_off_from"),
+            score_to_rank(results[node]),
+        ),
         default=None,
     )
     if best is None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
 from gossip.live.fetcher import Fetcher, Timeouts
+from gossip.net.address_turns import meeting_points_s
 from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, Seen, SwarmClient
 from gossip.net.security import Permit
 from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Status, WorkRequest
@@ -89,12 +90,9 @@ class Auditor(SwarmClient):
     def _reach(self, seen: Seen) -> str:
         """Link with a member. Returns why that cannot be, or ""."""
         key = seen.update.key
-        for address in filter(None, seen.update.address.split(",")):
-            if key in self._linked:
-                break
-            self._unreachable.pop(key, None)
-            self._transport.dial(key, address)
-            self._wait(lambda: key in self._linked or key in self._unreachable, DIAL_S)
+        self._unreachable.pop(key, None)
+        self._dials.dial(key, seen.update.address)
+        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_s(seen.update.address))
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
     def _status_of(self, key: bytes) -> Status:

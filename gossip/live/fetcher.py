@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from gossip.errors import PeerError
 from gossip.net import wire
+from gossip.net.address_turns import AddressTurns
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import PIECE_BYTES, Message, PayloadKind, Refusal
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
@@ -56,7 +57,12 @@ class Fetcher:
         self._transport, self._spec_hash, self._kind = transport, spec_hash, kind
         self._on_other, self._seeds = on_other, seeds
         self._linked: set[bytes] = set()
+        self._dials = AddressTurns(transport)
         self._dial_at = 0.0
+
+    def dial(self, key: bytes, addresses: str) -> None:
+        """Dial a member at its comma-separated addresses in turn. `on_other` gets LinkUp, or the last LinkRefused."""
+        self._dials.dial(key, addresses)
 
     def send(self, peer: bytes, request: Message) -> None:
         self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request))
@@ -66,9 +72,11 @@ class Fetcher:
         if not self._linked and (now := time.monotonic()) >= self._dial_at:
             self._dial_at = now + DIAL_EVERY_S
             for address, key in self._seeds:
-                self._transport.dial(key, address.partition(",")[0])
+                self.dial(key, address)
         replies = []
         for event in self._transport.poll(max(0.0, timeout_s)):
+            if self._dials.absorbs(event):
+                continue
             if isinstance(event, LinkUp):
                 self._linked.add(event.peer)
             elif isinstance(event, LinkDown):

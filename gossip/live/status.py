@@ -19,6 +19,7 @@ from gossip.spec import Experiment
 from gossip.spec.units import seconds_of
 
 OLDER = "<0.4.0"  # the "version" of a member that does not tell it
+UNHEARD = "unheard"  # the "state" of a member that is known only through one that is cut off from it
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
@@ -29,17 +30,25 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
     """
     latest_s = max((seen.update.status.run_s for seen in client.living()), default=0.0)
     nodes = [_node(seen, names, latest_s) | _claimed(client.names.of(key)) for key, seen in client.members.items()]
-    nodes.sort(key=lambda node: (node["state"] in ("dead", "left"), node["name"], node["key"]))
+    unheard = _unheard(client)
+    nodes = [node | {"state": UNHEARD} if bytes.fromhex(node["key"]) in unheard else node for node in nodes]
+    living = [seen for seen in client.living() if seen.update.key not in unheard]
+    nodes.sort(key=lambda node: (node["state"] in ("dead", "left", UNHEARD), node["name"], node["key"]))
     banned = [{"key": key, "name": names.get(key[:8], key[:8])} for key in client.banned]
     wanted = {
         name: command.name if name == "run" else command.value
         for name, command in client.registers.items()
         if command.name not in (BAN, ROLLBACK)
     }
-    swarm = _swarm(client.living(), client.experiment, wanted) | {"banned": banned}
+    swarm = _swarm(living, client.experiment, wanted) | {"banned": banned}
     if client.experiment.recipe.is_own:
-        swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent(client.living(), client.experiment)}
+        swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent(living, client.experiment)}
     return {"when": "now", "swarm": swarm, "nodes": nodes}
+
+
+def _unheard(client: SwarmClient) -> set[bytes]:
+    cut_off = {key for key, seen in client.members.items() if seen.update.status.cut_off_from}
+    return {seen.update.key for seen in client.living() if seen.told_by in cut_off and not seen.is_first_hand}
 
 
 def report_past(run: RunFolder) -> Report:
@@ -69,7 +78,8 @@ def _past_node(node: NodeHistory, heard_s: float) -> Report:
     unknown = {
         "key": node.key, "name": node.name, "address": node.address, "state": node.state, "phase": "", "incarnation": 0,
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
-        "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0,
+        "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
+        "cut_off_from": 0,
     }  # fmt: skip
     known = {name: node.figures[name] for name in unknown if name in node.figures and name != "key"}
     return unknown | known | _claimed(None)
@@ -145,6 +155,8 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
         "loss": round(status.loss, 5),
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "links": status.links,
+        "relayed_links": status.relayed_links,
+        "cut_off_from": status.cut_off_from,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,

@@ -14,6 +14,7 @@ from gossip import spec
 from gossip.errors import NetworkError, PeerError
 from gossip.identity.owner import SwarmName, verifier
 from gossip.net import wire
+from gossip.net.address_turns import AddressTurns, meeting_points_s
 from gossip.net.ledger import Ledger
 from gossip.net.member_names import MemberNames
 from gossip.net.security import FixedKeys, KeyPair, Permit
@@ -31,6 +32,7 @@ from gossip.protocol.interface.messages import (
     SwarmKey,
     Update,
 )
+from gossip.protocol.interface.routes import described
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     FramesReceived,
@@ -41,7 +43,7 @@ from gossip.protocol.interface.wire_events import (
 )
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
 
-WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome
+WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
 DIALS_AT_ONCE = 4  # dials to members that have not confirmed a command; each tells of its neighbours too
@@ -83,11 +85,11 @@ class SwarmClient:
         self.names = MemberNames()  # complete only after `collect_names`
         self._list_names: set[bytes] = set()  # peers that answer a GreetingsRequest
         self._has_listed: dict[bytes, bool] = {}  # peers that were sent one: has the answer come?
-        self._visits: dict[bytes, list[str]] = {}  # members being dialed for names, with their untried addresses
+        self._visits: set[bytes] = set()  # members being dialed for names
         self._visited: set[bytes] = set()  # members that were, successfully or not
         self._listed_at = 0.0  # when the last member list came
         self._linked: dict[bytes, None] = {}
-        self._dialed_at: dict[bytes, float] = {}  # when each member was dialed
+        self._dialed: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
         self._key = b""  # the swarm's secret one, once a member has let us in
         self._command: Command | None = None  # is sent over every new link
@@ -95,6 +97,7 @@ class SwarmClient:
         self._entitled: list[bytes] = []  # members that were there before the ban: others may have come with old keys
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
+        self._dials = AddressTurns(self._transport)
         try:
             self._connect(list(endpoints)[:LINKS_DIALED_MAX])
         except BaseException:
@@ -136,11 +139,13 @@ class SwarmClient:
     def collect_names(self, within_s: float = NAMES_WITHIN_S, also: Iterable[bytes] = ()) -> None:
         """Fill `names`: ask the linked members, and dial others while a living member is missing from their lists.
 
-        Call `refresh` first. also: members to dial in any case. New links are closed afterwards.
+        Call `refresh` first. also: members to dial in any case; their meeting points get time on top of `within_s`.
+        New links are closed afterwards.
         """
         self._has_listed, visited_before = {}, set(self._visited)
         for key in also:
             self._visit(key)
+        within_s += max((meeting_points_s(self.members[key].update.address) for key in self._visits), default=0.0)
 
         def is_complete() -> bool:
             for peer in self._list_names.intersection(self._linked).difference(self._has_listed):
@@ -157,9 +162,9 @@ class SwarmClient:
 
         self._wait(is_complete, within_s)
         self._visits.clear()
-        for key in self._visited - visited_before - self._dialed_at.keys():
+        for key in self._visited - visited_before - self._dialed:
             self._linked.pop(key, None)
-            self._transport.hang_up(key)
+            self._dials.hang_up(key)
 
     def listen(self, seconds: float) -> None:
         """Process messages for so long, or until the last link is gone."""
@@ -202,18 +207,15 @@ class SwarmClient:
     def _connect(self, endpoints: Sequence[Endpoint]) -> None:
         """Dial all members at once, each at its addresses in turn, until the first lets us in. Raises NetworkError."""
         refused: dict[bytes, LinkRefused] = {}
-        untried = {key: address.split(",") for address, key in endpoints}
-        for key, addresses in untried.items():
-            if key not in self._dialed_at:
-                self._dialed_at[key] = time.monotonic()
-                self._transport.dial(key, addresses.pop(0), DIAL_PATIENCE_S / (1 + len(addresses)))
-        deadline = time.monotonic() + WELCOME_TIMEOUT_S
-        while not self._linked and len(refused) < len(self._dialed_at) and time.monotonic() < deadline:
+        for addresses, key in endpoints:
+            self._dialed.add(key)
+            self._dials.dial(key, addresses)
+        slowest_s = max((meeting_points_s(addresses) for addresses, _ in endpoints), default=0.0)
+        deadline = time.monotonic() + WELCOME_TIMEOUT_S + slowest_s
+        while not self._linked and self._dials and time.monotonic() < deadline:
             for event in self._transport.poll(deadline - time.monotonic()):
                 if isinstance(event, LinkRefused):
-                    if untried.get(event.peer):
-                        self._transport.dial(event.peer, untried[event.peer].pop(0))
-                    else:
+                    if not self._dials.absorbs(event):
                         refused[event.peer] = event
                     continue
                 if isinstance(event, LinkUp) and not self._linked:
@@ -233,15 +235,9 @@ class SwarmClient:
             and key not in self._linked
         ):
             self._visited.add(key)
-            self._visits[key] = seen.update.address.split(",")
-            self._dial_next_address(key)
-
-    def _dial_next_address(self, key: bytes) -> None:
-        if untried := self._visits[key]:
-            connect_s = NAMES_WITHIN_S / 2 if len(untried) > 1 else DIAL_PATIENCE_S
-            self._transport.dial(key, untried.pop(0), connect_s)
-        else:
-            del self._visits[key]
+            self._visits.add(key)
+            has_several = "," in seen.update.address
+            self._dials.dial(key, seen.update.address, NAMES_WITHIN_S if has_several else DIAL_PATIENCE_S)
 
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
@@ -272,10 +268,12 @@ class SwarmClient:
         return True
 
     def _on_event(self, event: WireEvent) -> None:
+        if self._dials.absorbs(event):
+            return
         match event:
             case LinkUp(peer=peer, greeting=greeting):
                 self._linked[peer] = None
-                self._visits.pop(peer, None)
+                self._visits.discard(peer)
                 self.names.on_greeting(peer, greeting)
                 if greeting.supports(Feature.LISTS_GREETINGS):
                     self._list_names.add(peer)
@@ -284,8 +282,8 @@ class SwarmClient:
             case LinkDown(peer=peer):
                 self._linked.pop(peer, None)
                 self._list_names.discard(peer)
-            case LinkRefused(peer=peer) if peer in self._visits:
-                self._dial_next_address(peer)
+            case LinkRefused(peer=peer):
+                self._visits.discard(peer)
             case FramesReceived(peer=peer, frames=(frame,)):
                 try:
                     self._on_message(peer, wire.decode_message(frame))
@@ -333,16 +331,12 @@ class SwarmClient:
 
     def _dial_unconfirmed(self, silent: Iterable[Seen]) -> None:
         """Dial some of the members that have not confirmed a command: the news may not have reached our links yet."""
-        now = time.monotonic()
-        under_way = sum(now - at < WELCOME_TIMEOUT_S for key, at in self._dialed_at.items() if key not in self._linked)
         for seen in silent:
-            key, address = seen.update.key, seen.update.address.partition(",")[0]
-            if under_way >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
+            if len(self._dials) >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
                 return
-            if address and key not in self._dialed_at:
-                self._dialed_at[key] = now
-                under_way += 1
-                self._transport.dial(key, address)
+            if seen.update.address and seen.update.key not in self._dialed:
+                self._dialed.add(seen.update.key)
+                self._dials.dial(seen.update.key, seen.update.address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
         frame, kind = wire.encode_message(message), wire.kind_of_message(message)
@@ -362,7 +356,7 @@ def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -
     for address, key in endpoints:
         refusal = refused.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
-        addresses.setdefault(reason, []).append(address)
+        addresses.setdefault(reason, []).append(described(address))
     return "no member answers: " + "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
 
 

@@ -25,6 +25,7 @@ class BeingAlone:
     """Whether this member has to wait for others, and for how long it has."""
 
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
+        self._membership = membership
         self._members = membership.members
         self._has_own_data = settings.holds_out_own
         self._owns_model = not settings.has_own_optimizer
@@ -49,7 +50,9 @@ class BeingAlone:
     def _is_alone(self) -> bool:
         """Is nobody there to train with? A member that is paused will train as soon as it hears of us."""
         if not self.guards_model:
-            return self._has_own_data and not self._members.living
+            return self._has_own_data and not self._membership.heard
+        if self._membership.cut_off_from:
+            return True
         return not any(member.status.phase in (Phase.TRAINING, Phase.PAUSED) for member in self._members.alive())
 
     @property
@@ -73,7 +76,7 @@ class BeingAlone:
 
     def on_tick(self, now: float, has_trained: bool) -> list[ev.Effect]:
         """Says once that this member waits."""
-        if self._members.living or not self.must_wait:
+        if self._membership.heard or not self.must_wait:
             self._since = None
         elif self._since is None:
             self._since = now

@@ -16,6 +16,7 @@ from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
+from gossip.protocol.isolation import Isolation
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.joining import Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
@@ -67,6 +68,7 @@ class Lifecycle:
         self.settling = FinalAveraging(membership, exchanges_for(settings.parameters, settings.last_bits))
         self.final_evaluation = FinalEvaluation(membership)
         self.alone = BeingAlone(settings, membership)
+        self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {})
         self._waits_alone_since: float | None = None  # after training with others
         self._settles_since = math.inf
         self.evaluation_budget = EvaluationBudget()
@@ -97,6 +99,7 @@ class Lifecycle:
         return min(
             self.joiner.next_deadline(),
             self.resuming.next_deadline(),
+            self.isolation.next_deadline(),
             (self.final_evaluation if self.final_evaluation.has_begun else self.settling).next_deadline(),
         )
 
@@ -194,6 +197,11 @@ class Lifecycle:
         self._progress.on_stall(seconds)
         self.alone.on_stall(seconds)
 
+    def check_links(self, now: float) -> list[ev.Effect]:
+        """Find out whether this node is cut off from the others."""
+        takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_others
+        return self.isolation.check(self._links.up, takes_part, now)
+
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """All nodes that were started together with this one hold a state."""
         self._waits_for_others = False
@@ -278,7 +286,7 @@ class Lifecycle:
     # -- The end -------------------------------------------------------------------------------------
 
     def on_tick(self, now: float) -> list[ev.Effect]:
-        effects: list[ev.Effect] = []
+        effects = self.check_links(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:

@@ -204,7 +204,7 @@ class Node:
     def notes(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
         self.progress.advance(now, at_once=True)  # a restart would lose what the swarm's clock has not counted yet
-        return self._resume_state.notes()
+        return self._resume_state.notes() | self.life.isolation.notes()
 
     # -- Network -------------------------------------------------------------------------------------
 
@@ -232,7 +232,7 @@ class Node:
             effects += self.membership.on_link_broken(event.peer, now, event.reason)
         effects += self.membership.on_link_closed(event.peer)
         effects += self.links.on_link_down(event.peer, now, event.reason)
-        effects += self.exchanges.on_link_down(event.peer)
+        effects += self.exchanges.on_link_down(event.peer) + self.life.check_links(now)
         self.greetings.on_link_down(event.peer)
         self.progress.early.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)

@@ -57,7 +57,7 @@ class Reports:
         if self._evaluation is not None:
             return self._log_evaluation(self._evaluation, traffic, done)
         loss = done.loss if math.isfinite(done.loss) else 0.0
-        members = self._membership.members.living + 1
+        members = self._membership.heard + 1
         self._progress.tell(now)
         self._scores.tell()
         if (accuracy := self._scores.accuracy()) is not None:
@@ -87,6 +87,7 @@ class Reports:
             "links": len(self._links.up),
             "relayed_links": self._links.relayed,
             "members": members,
+            "cut_off_from": self._membership.cut_off_from,
             "exchanges": self._exchanges.completed,
             "exchanges_failed": self._exchanges.failed,
             "exchanges_answered": self._exchanges.answered,

@@ -40,6 +40,7 @@ def node_result(
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
         "outcome": outcome,
         "why": why,
+        "cut_off_from": node.membership.cut_off_from,  # members; if any, the model is not the swarm's
         "steps": steps,
         "has_model": steps > 0 or node.life.holds_the_swarms,
         "samples": samples,

@@ -64,6 +64,7 @@ def add_up(
         "samples": sum(node["samples"] for node in nodes),
         "survivors": [history.name for history in survivors],
         "failed": [history.name for history in histories if history.end == "failed"],  # not those killed on purpose
+        "cut_off": [history.name for history in survivors if history.figures.get("cut_off_from")],
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
         "lz4_gain_by_kind": _gains(histories),
@@ -131,6 +132,7 @@ def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
         "shard": history.shard,
         "end": history.end,
         "why": history.why,
+        "cut_off_from": figures.get("cut_off_from", 0),
         "steps": figures.get("step", 0),
         "samples": figures.get("samples", 0),
         "accuracy": figures.get("accuracy"),

@@ -17,7 +17,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossip.history import OWN_COPIES, Event, NodeHistory, accuracy_note, has_model, some_of
+from gossip.history import GONE, OWN_COPIES, Event, NodeHistory, accuracy_note, has_model, some_of
+from gossip.protocol.interface.routes import described
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
@@ -170,9 +171,10 @@ FIRST_TO_GO = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\nchange
 def _cells(row: NodeHistory) -> list[Cell]:
     """A row's cells, one for each of COLUMNS."""
     figures = row.figures
+    state = "cut off" if figures.get("cut_off_from") and row.end not in GONE else row.state
     return [
         row.name,
-        Text(row.state, style=COLOURS.get(row.state, "red")),
+        Text(state, style=COLOURS.get(state, "red")),
         f"{figures.get('step', 0):,}",
         f"{figures['loss']:.3f}" if "loss" in figures else "-",
         share(figures.get("accuracy")),
@@ -289,8 +291,14 @@ class NodeConsole(SwarmConsole):
 
     def line(self) -> str:
         (row,) = self.view.rows.values()
+        lost = row.figures.get("cut_off_from")
+        company = (
+            f"cut off from {counted(lost, 'member')}"
+            if lost
+            else f"of {counted(row.figures.get('members', 1), 'member')}"
+        )
         return (
-            f"{self.view.progress:4.0%}  of {counted(row.figures.get('members', 1), 'member')}  "
+            f"{self.view.progress:4.0%}  {company}  "
             f"{self.view.accuracy_text(row.figures.get('accuracy'))}  "
             f"{rate(row.figures.get('samples_per_s', 0.0))} samples/s  {row.per_s('bytes_sent') / 1000:,.0f} kB/s sent"
         )
@@ -303,6 +311,10 @@ def _with(event: Event, words: str, reason: str = "why") -> str:
 
 def _peer(event: Event) -> str:
     return event.get("peer") or "a peer"
+
+
+def _address(event: Event) -> str:
+    return described(event.get("address") or "")
 
 
 def _by_class(event: Event) -> str:
@@ -341,6 +353,11 @@ TROUBLES: dict[str, Callable[[Event], str]] = {
         if e.get("has_trained")
         else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
     ),
+    "cut_off": lambda e: (
+        f"no link to any other member: this node is cut off from {counted(e.get('members', 0), 'member')}, and keeps "
+        "trying to reach them"
+    ),
+    "reconnected": lambda e: f"linked with another member again, after {e.get('after_s', 0.0):.0f} s alone",
     "checkpoint_refused": lambda e: _with(e, "a checkpoint cannot be used, going back to the one before"),
     "checkpoint_failed": lambda e: _with(e, "no checkpoint could be written, training goes on and the last one stays"),
     "backup_failed": lambda e: _with(e, "no backup could be made, training goes on"),
@@ -350,7 +367,7 @@ TROUBLES: dict[str, Callable[[Event], str]] = {
 }
 # Event -> message, "" for none. Fields may be missing, as in events of another version: that must not stop a node.
 NODE_NOTES: dict[str, Callable[[Event], str]] = {
-    "started": lambda e: f"{e.get('key', 'it')} listens at {e.get('address') or '-'}, shard {e.get('shard', '-')}",
+    "started": lambda e: f"{e.get('key', 'it')} listens at {_address(e) or '-'}, shard {e.get('shard', '-')}",
     "started_from": lambda e: _with(
         e,
         (
@@ -381,7 +398,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "link_refused": lambda e: (
         ""  # reported before
         if e.get("is_known")
-        else _with(e, f"no link with {_peer(e)} at {e.get('address') or 'an unknown address'}", "reason")
+        else _with(e, f"no link with {_peer(e)} at {_address(e) or 'an unknown address'}", "reason")
     ),
     "peer_cut_off": lambda e: _with(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
@@ -394,7 +411,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "reachability": lambda e: e.get("advice", "checking whether others can reach this node"),
     "address_changed": lambda e: (
-        f"this machine's address has changed: telling the others {e.get('address') or 'its new address'}"
+        f"this machine's address has changed: telling the others {_address(e) or 'its new address'}"
     ),
     "same_key_elsewhere": lambda e: _with(e, f"{_peer(e)} keeps connecting from two places", "advice"),
     "disk_limit": lambda e: (

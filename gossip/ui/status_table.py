@@ -8,18 +8,19 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import ENDS, accuracy_note, accuracy_of, some_of
-from gossip.live.status import OLDER, Report
+from gossip.history import ENDS, GONE, accuracy_note, accuracy_of, some_of
+from gossip.live.status import OLDER, UNHEARD, Report
+from gossip.protocol.interface.routes import described
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
 
 COLUMNS = (
-    "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "MB\nsent", "MB re-\nceived",
-    "life", "heard", "version", "address",
+    "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
+    "MB re-\nceived", "life", "heard", "version", "address",
 )  # fmt: skip
 FIRST_TO_GO = (
-    "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "address", "samples\n/s", "step", "version",
-    "name",
+    "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "re-\nlayed", "address", "samples\n/s", "step",
+    "version", "name",
 )  # fmt: skip
 
 
@@ -69,8 +70,22 @@ def headlines(report: Report) -> list[str]:
             if (absent := swarm.get("absent_classes"))
             else []
         ),
+        *_link_notes(report["nodes"]),
         *_version_notes(report["nodes"]),
     ]
+
+
+def _link_notes(nodes: list[Report]) -> Iterator[str]:
+    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    for node in living:
+        if lost := node.get("cut_off_from"):
+            yield f"{node['name']} is cut off from {counted(lost, 'member')}: its model is not the swarm's"
+    if any(node["state"] == UNHEARD for node in nodes):
+        yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
+    if relayed := [node["name"] for node in living if node.get("relayed_links")]:
+        yield f"links: some of {some_of(relayed)} are relayed by a meeting point, the others are direct"
+    elif any(node["links"] for node in living):
+        yield "links: all direct"
 
 
 def _version_notes(nodes: list[Report]) -> Iterator[str]:
@@ -82,8 +97,8 @@ def _version_notes(nodes: list[Report]) -> Iterator[str]:
 
 
 def _is_shown(column: str, nodes: list[Report]) -> bool:
-    """Names and versions get a column only if at least one is known."""
-    key = {"name": "chosen_name", "version": "version"}.get(column)
+    """Names, versions and relayed links get a column only if there is at least one."""
+    key = {"name": "chosen_name", "version": "version", "re-\nlayed": "relayed_links"}.get(column)
     return key is None or any(node.get(key) for node in nodes)
 
 
@@ -94,6 +109,8 @@ def _past_lines(report: Report) -> list[str]:
     how_it_is = "does not answer"
     if states and states <= set(ENDS):
         how_it_is = "is over" if "finished" in states else "has stopped"
+        if all(node.get("cut_off_from") for node in report["nodes"]):
+            how_it_is = "has ended here, cut off from the swarm"
     at = swarm["last_event"]
     when = (
         f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}, {duration(time.time() - at)} ago" if at else "never"
@@ -111,9 +128,13 @@ def _past_lines(report: Report) -> list[str]:
 
 def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
     """A row's cells, one for each of COLUMNS."""
-    state = node["state"] if node["state"] in ("suspect", "dead", "left") or not node["phase"] else node["phase"]
+    state = (
+        node["state"] if node["state"] in ("suspect", "dead", "left", UNHEARD) or not node["phase"] else node["phase"]
+    )
     if is_banned:
         state = "banned"
+    elif node.get("cut_off_from") and node["state"] not in (*GONE, "suspect", "dead", UNHEARD):
+        state = "was cut off" if when == "past" and node["state"] not in ENDS else "cut off"
     elif node["state"] in ENDS:
         state = node["state"]
     elif when == "past":
@@ -129,10 +150,11 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         share(accuracy),
         rate(node["samples_per_s"]),
         str(node["links"]),
+        str(node.get("relayed_links", 0)),
         f"{node['bytes_sent'] / 1e6:,.1f}",
         f"{node['bytes_received'] / 1e6:,.1f}",
         str(node["incarnation"]),
         "-" if heard_s is None else "now" if heard_s < 2 and when == "now" else duration(heard_s),
         node.get("version") or "?",
-        node["address"].partition(",")[0] or "-",
+        described(node["address"].partition(",")[0]) or "-",
     ]

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from gossip.history import NodeHistory
+from gossip.history import NodeHistory, cut_off_note
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNSORTED
@@ -57,6 +57,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
             f"together every survivor reaches at least {result['accuracy_min']:.1%} "
             f"(mean {result['accuracy_mean']:.1%}, mean model {result['accuracy_of_mean_model']:.1%})"
         )
+    if note := cut_off_note(result):
+        console.say(f"cut off  {note}")
     if instead := result.get("saved_instead"):
         console.say(f"apart    the nodes' models have not come together, so {instead['node']}'s is saved, not the mean")
     for line in class_lines(result):

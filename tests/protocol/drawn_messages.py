@@ -39,6 +39,7 @@ statuses = st.builds(
     has_second_moments=st.booleans(),
     is_clearly_non_iid=st.booleans(),
     awaits_newcomer=st.booleans(),
+    cut_off_from=st.integers(0, 2**32 - 1),
     relayed_links=st.integers(0, 2**16 - 1),
     unfrozen=st.binary(max_size=msg.UNFROZEN_BYTES_MAX),
     frozen_sketch=st.binary(max_size=msg.FROZEN_SKETCH_BYTES_MAX),

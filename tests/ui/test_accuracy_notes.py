@@ -1,4 +1,4 @@
-"""Where members have data of their own, every view says what an accuracy is of, and what it leaves out."""
+"""Every view says what an accuracy is of, and what it leaves out: with members' own data, or for a node cut off."""
 
 from __future__ import annotations
 
@@ -60,3 +60,22 @@ def test_the_board_says_the_same(tmp_path: Path, events: list[Event], note: str)
 def test_status_says_the_same() -> None:
     swarm = {"experiment": "animals", "result": RESULT, "progress": 1.0, "last_event": None}
     assert "accuracy: not tested: fox, owl" in headlines({"when": "past", "run": "run", "swarm": swarm, "nodes": []})
+
+
+def test_every_view_says_that_a_node_was_cut_off(tmp_path: Path) -> None:
+    status = {"t": 1.0, "node": "n", "event": "status", "phase": "training", "members": 1, "cut_off_from": 6}
+    result = {"t": 2.0, "node": "n", "event": "finished", "outcome": "finished", "steps": 9, "accuracy": 0.29}
+    result |= {"cut_off_from": 6}
+    events = [{"t": 0.5, "node": "n", "event": "cut_off", "members": 6}, status, result]
+    note = "ended cut off from 6 members, so this is not the swarm's result"
+    at_once, progress, last = printed(*events).splitlines()
+    assert at_once.startswith("no link to any other member") and "  cut off from 6 members  " in progress
+    assert last.endswith(note) and "cut off" not in printed(result | {"cut_off_from": 0})
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(each, separators=(",", ":")) + "\n" for each in events))
+    state = OpenRuns().refresh(tmp_path)
+    assert state["accuracy_note"] == read_row(tmp_path, "run")["accuracy_note"] == note
+    assert state["nodes"][0]["cut_off_from"] == 6 and state["moments"][0]["event"] == "cut_off"
+    swarm = {"experiment": "animals", "result": result, "progress": 1.0, "last_event": None}
+    nodes = [{"state": "finished", "cut_off_from": 6}]
+    title, _, accuracy = headlines({"when": "past", "run": "run", "swarm": swarm, "nodes": nodes})
+    assert "cut off from the swarm" in title and accuracy == f"accuracy: {note}"

@@ -60,6 +60,7 @@ def test_the_swarm_in_two_lines() -> None:
         "mnist-mlp: 1 member, 1 training, running for 2 h 5 min",
         "12.3% of 1,000,000,000 samples, 98,765 samples/s, about 1 d 1 h left",
         "set by the owner: lr 0.01, run pause",
+        "links: all direct",
     ]
     assert "left" not in headlines(now(node("n0"), ends_in_s=None))[1]
 
@@ -68,7 +69,7 @@ def test_a_banned_node_is_marked_whatever_others_say_of_it() -> None:
     """Members of an older version still see it train."""
     banned = node("n1", key="cd" * 32)
     report = now(node("n0"), banned, banned=[{"key": banned["key"], "name": "n1"}])
-    assert headlines(report)[-1] == "banned by the owner: n1"
+    assert "banned by the owner: n1" in headlines(report)
     (row,) = (line for line in drawn(report, 120) if line.split()[:1] == ["n1"])
     assert row.split()[1] == "banned"
 

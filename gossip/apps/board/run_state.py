@@ -28,7 +28,7 @@ OF_NODES = (
 LOGS = ("output.log", "node.log", "stderr.log")  # of a job, of a node in the background, of a launcher's node
 LOG_BYTES = 64 << 10
 UNDER_WAY = ("running", "paused", "preparing")  # states of runs
-GONE_SILENT: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": []}
+GONE_SILENT: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
 OPEN_MAX = 50  # runs whose events are kept in memory
 
 
@@ -97,6 +97,8 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
         **{name: node.figures.get(name) for name in OF_NODES},
         "sent_per_s": node.per_s("bytes_sent"),
         "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
+        "relayed": sorted({names.get(peer, peer[:8]) for peer in node.relayed}),
+        "cut_off_from": node.figures.get("cut_off_from", 0),
         "sent_to": {names.get(peer, peer): sent for peer, sent in _sent(result).items()},
         "by_kind": result.get("bytes_by_kind") or {},
         **(dict(_numbers(node.figures)) if node.figures.get("event") == "metrics" else {}),

@@ -139,6 +139,7 @@ class Status:
     buffer_sketch: bytes = b""
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
     relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
+    cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
@@ -159,6 +160,7 @@ class Status:
         )
         _require(0 <= min(counts) and max(counts) <= COUNT_MAX, "a count of the status is out of range")
         _require(0 <= self.links < 2**16 and 0 <= self.members < 2**32, "links or members is out of range")
+        _require(0 <= self.cut_off_from < 2**32, "the number of lost members is out of range")
         _require(0 <= self.relayed_links < 2**16, "relayed links are out of range")
         _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
         _require(0 <= self.speed < 64, "a speed is out of range")

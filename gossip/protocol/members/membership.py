@@ -71,6 +71,7 @@ class Membership:
         self.members = MemberTable()
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
+        self.cut_off_from = 0  # members that we have lost with our last link; see protocol/isolation.py
         self._rng = rng
         self._has_left = False
         self._probes = Probes()
@@ -90,6 +91,11 @@ class Membership:
     def silence_s(self) -> float:
         """Time without a new status after which a member is suspected."""
         return SILENT_S + SILENT_S_PER_MEMBER * min(len(self.members), 2 * self.members.living)
+
+    @property
+    def heard(self) -> int:
+        """How many other members are alive, as far as news of them can reach us."""
+        return 0 if self.cut_off_from else self.members.living
 
     def alive(self) -> list[Member]:
         return list(self.members.alive())
@@ -122,6 +128,12 @@ class Membership:
     def set_status(self, **changes: Any) -> None:
         """Change fields of our own status; it is sent with the next probes."""
         self._changes.update(changes)
+
+    def set_cut_off(self, members: int) -> None:
+        """We have no link to any of so many members; 0 once we have one again."""
+        self.cut_off_from = members
+        self.set_status(cut_off_from=members)
+        self.members.changed |= dict.fromkeys(self.members)  # the swarm's clock counts them anew
 
     def set_address(self, address: str) -> None:
         """Change our own address ("" if nobody can dial us). The higher incarnation spreads it beyond linked peers."""

@@ -78,6 +78,8 @@ class SwarmClock:
     def samples_per_s(self, now: float) -> float:
         """Returns the speed of the whole swarm. In a small one a member of unknown speed counts as fast as we are."""
         members, own = self._membership.members, self._speed.per_s(now)
+        if self._membership.cut_off_from:
+            return own
         if len(members) > ASKED:
             return self._swarm_per_s
         return own + sum(self._others.believed_rate(m) or own for m in members.values() if is_stepping(m))
@@ -210,7 +212,7 @@ class SwarmClock:
         if not self.has_begun:
             self._follow_others()
             return True
-        asked = self._membership.panel(ASKED)
+        asked = [] if self._membership.cut_off_from else self._membership.panel(ASKED)
         trained = [member for member in asked if has_reading(member)]
         self._advance_run(trained, elapsed_s, now)
         self._others.run_s = self._run_s

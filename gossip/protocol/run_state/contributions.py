@@ -132,7 +132,7 @@ class Contributions:
 
     def believed_rate(self, member: Member) -> float:
         """Returns a member's samples per second: as it says, if that is possible."""
-        if not is_stepping(member):
+        if not self._is_stepping(member):
             return 0.0
         rate = member.status.samples_per_s
         return rate if rate <= PLAUSIBLE * self.ordinary_per_s else self.ordinary_per_s
@@ -145,6 +145,10 @@ class Contributions:
             return min(self._extrapolate_s, heard_s)
         said_s = min(self.run_s - member.status.run_s, heard_s + RELAY_MAX_S)
         return min(self._extrapolate_s, max(heard_s, said_s))
+
+    def _is_stepping(self, member: Member) -> bool:
+        """Nothing is assumed of members from which we are cut off."""
+        return is_stepping(member) and not self._membership.cut_off_from
 
     def _is_possible(self, member: Member) -> bool:
         """Could any node have processed as many samples in the whole run as this member claims?"""
@@ -187,7 +191,7 @@ class Contributions:
             entry.counted = max(entry.credited, min(ahead, limit))
             entry.per_s = per_s if age_s < self._extrapolate_s and ahead < limit else 0.0
         else:
-            entry.per_s = self.ordinary_per_s if is_stepping(member) else 0.0
+            entry.per_s = self.ordinary_per_s if self._is_stepping(member) else 0.0
             entry.credited += (now - entry.at) * entry.per_s
             entry.counted = entry.credited
         entry.at = now

@@ -62,7 +62,7 @@ class RunProgress:
     @property
     def training_members(self) -> int:
         """How many members train now, counting this node as one of them."""
-        return 1 + sum(map(is_stepping, self._membership.alive()))
+        return 1 if self._membership.cut_off_from else 1 + sum(map(is_stepping, self._membership.alive()))
 
     def while_all_take(self, samples: int) -> float:
         """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""

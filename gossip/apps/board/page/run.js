@@ -6,6 +6,7 @@ const STORY = {
   killed: "was killed", finished: "ended", failed: "failed", command: "owner's command", far_behind: "had fallen behind",
   restored: "came back", member_dead: "found a member dead", partition_suspected: "sees a part of the swarm only",
   checkpoint_failed: "could not save", backup_failed: "could not back up", disk_limit: "has reached its disk limit",
+  cut_off: "has lost all its links", reconnected: "has a link again",
 };
 const GONE = ["killed", "failed", "left", "stopped", "cancelled", "interrupted"]; // states of nodes that did not reach the end
 const FINDINGS_SHOWN = 10;
@@ -36,7 +37,7 @@ async function runView(view, given) {
       ahead && ahead.sent ? fact("sent by then", show.bytes(ahead.sent)) : "",
       isOver ? "" : fact(`load of ${run.machine.cores} cores`, run.machine.load.toFixed(1), "of the machine where the board runs"),
       isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")),
-    run.accuracy_note ? element("p.soft", {}, `Accuracy: ${run.accuracy_note}.`) : "");
+    run.accuracy_note ? element(run.accuracy_note.includes("cut off") ? "p.bad" : "p.soft", {}, `Accuracy: ${run.accuracy_note}.`) : "");
     const findings = run.moments.filter((event) => event.event === "finding"), earlier = findings.splice(0, findings.length - FINDINGS_SHOWN);
     refresh(places.findings, findings.map(finding),
       earlier.length ? element("details", {}, element("summary", {}, `${earlier.length} earlier finding${earlier.length === 1 ? "" : "s"}`), earlier.map(finding)) : "");
@@ -136,7 +137,7 @@ async function runView(view, given) {
       }
     }
     run.moments.push(...news.moments);
-    for (const name of ["state", "figures", "forecast", "machine", "nodes", "first", "last"]) run[name] = news[name];
+    for (const name of ["state", "figures", "forecast", "machine", "nodes", "first", "last", "accuracy_note"]) run[name] = news[name];
     draw();
   }
 
@@ -151,15 +152,23 @@ function nodeTable(nodes) {
     ["samples_per_s", "samples/s", show.rate], ["bytes_sent", "sent", show.bytes], ["bytes_received", "received", show.bytes],
     ["exchanges", "exchanges", show.count], ["exchanges_failed", "failed", show.count]]
     .filter(([name]) => nodes.some((node) => node[name] !== null && node[name] !== undefined));
-  const kinds = {};
+  const kinds = {}, hasLinks = nodes.some((node) => node.links.length || node.cut_off_from);
   for (const node of nodes) for (const [kind, way] of Object.entries(node.by_kind)) kinds[kind] = (kinds[kind] || 0) + way.sent;
   return element("div.scroll", {}, element("table", {},
-    element("tr", {}, element("th", {}, "node"), element("th", {}, "state"), columns.map(([, label]) => element("th", {}, label))),
-    nodes.slice(0, 200).map((node) => element("tr", {}, element("td", {}, node.name), element("td", {}, state(node.state)), columns.map(([name, , text]) => element("td", {}, text(node[name])))))),
+    element("tr", {}, element("th", {}, "node"), element("th", {}, "state"), columns.map(([, label]) => element("th", {}, label)), hasLinks ? element("th", {}, "links") : ""),
+    nodes.slice(0, 200).map((node) => element("tr", {}, element("td", {}, node.name), element("td", {}, state(node.state)), columns.map(([name, , text]) => element("td", {}, text(node[name]))), hasLinks ? linksCell(node) : ""))),
   Object.keys(kinds).length ? element("p.soft", {}, "sent: ", Object.entries(kinds).map(([kind, sent]) => `${kind} ${show.bytes(sent)}`).join(", ")) : "");
 }
 
-/** Nodes in a circle, coloured by state; lines are links, as wide as what flows. */
+function linksCell({links, relayed, cut_off_from: lost}) {
+  if (lost) return element("td.bad", {}, `cut off from ${lost} member${lost === 1 ? "" : "s"}`);
+  const direct = links.filter((peer) => !relayed.includes(peer));
+  const kinds = [["direct", direct], ["relayed", relayed]].filter(([, peers]) => peers.length);
+  return element("td", {title: kinds.map(([kind, peers]) => `${kind}: ${peers.join(", ")}`).join("; ")},
+    kinds.map(([kind, peers]) => `${peers.length} ${kind}`).join(", ") || "–");
+}
+
+/** Nodes in a circle, coloured by state; lines are links, as wide as what flows, and orange where they are relayed. */
 function swarm(nodes) {
   const space = "http://www.w3.org/2000/svg", few = nodes.slice(0, 64), isCrowded = few.length > 16;
   const make = (tag, given, text) => {
@@ -182,7 +191,10 @@ function swarm(nodes) {
       drawn.add(key);
       const [[x1, y1], [x2, y2]] = [at.get(node.name), at.get(peer)];
       const flow = node.sent_per_s ? node.sent_per_s / Math.max(1, node.links.length) / 1e5 : (node.sent_to[peer] || 0) / Math.max(1, total) * 6;
-      picture.append(make("line", {x1, y1, x2, y2, "stroke-width": Math.min(6, 0.7 + flow), opacity: node.links.includes(peer) ? 0.75 : 0.35, class: node.sent_per_s && !isCrowded ? "flow" : ""}));
+      const line = make("line", {x1, y1, x2, y2, "stroke-width": Math.min(6, 0.7 + flow), opacity: node.links.includes(peer) ? 0.75 : 0.35, class: node.sent_per_s && !isCrowded ? "flow" : ""});
+      line.classList.toggle("relayed", node.relayed.includes(peer));
+      if (node.links.includes(peer)) line.append(make("title", {}, `${node.name} and ${peer}: ${node.relayed.includes(peer) ? "relayed" : "direct"}`));
+      picture.append(line);
     }
   }
   for (const node of few) {

@@ -88,7 +88,7 @@ async function runsView(view, given) {
       element("td", {}, element("input", {type: "checkbox", name: `compare ${run.id}`, checked: chosen.has(run.id), "aria-label": `Compare ${run.id}`, onchange: (event) => choose(run.id, event.target)})),
       columns.map(([name, , text], at) => element(`td${at ? "" : ".name"}${kind(name, at)}`, {},
         name === "id" ? nameOf(run) : name === "state" ? state(run.state) : text(figure(run, name)),
-        name === "accuracy" && run.accuracy_note && run.accuracy !== null ? element("div.soft", {title: run.accuracy_note}, run.accuracy_note.includes("copy") ? "local" : "incomplete") : ""))));
+        name === "accuracy" && run.accuracy_note && run.accuracy !== null ? element("div.soft", {title: run.accuracy_note}, run.accuracy_note.includes("cut off") ? "cut off" : run.accuracy_note.includes("copy") ? "local" : "incomplete") : ""))));
     refresh(place, !runs.length ? element("p.soft", {}, "No runs here yet. gossip demo makes one.")
       : !rows.length ? element("p.soft", {}, "No run matches this search.")
         : element("table", {}, element("thead", {}, element("tr", {}, element("th"), heads)), element("tbody", {}, rows)),

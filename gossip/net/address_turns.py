@@ -1,0 +1,61 @@
+"""Dials a member at each of its addresses in turn, for code that polls a transport itself because no engine does.
+
+A member behind a router lists private addresses first, which fail from outside, and its meeting points last.
+"""
+
+from __future__ import annotations
+
+from gossip.net.transport import ZmqTransport
+from gossip.protocol.interface.routes import meeting_point_of, meeting_points_in
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
+
+MEETING_POINT_S = 8.0  # allowed for a dial through one: the call, the punch, then the relay
+
+
+def meeting_points_s(addresses: str) -> float:
+    """Seconds that dials through the meeting points among these comma-separated addresses may add."""
+    return MEETING_POINT_S * len(meeting_points_in(addresses))
+
+
+class AddressTurns:
+    """The dials under way. Give it every event of the transport."""
+
+    def __init__(self, transport: ZmqTransport) -> None:
+        self._transport = transport
+        self._untried: dict[bytes, list[tuple[str, float]]] = {}  # by member: addresses, and their connect timeouts
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._untried
+
+    def __len__(self) -> int:
+        return len(self._untried)
+
+    def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> None:
+        """Begin to dial, unless the member is linked or being dialed, or has no address.
+
+        connect_s: for the TCP connections to all of its own addresses together.
+        """
+        if not addresses or key in self._untried or self._transport.is_up(key):
+            return
+        each = addresses.split(",")
+        self._untried[key] = [
+            (one, DIAL_PATIENCE_S if meeting_point_of(one) else connect_s / len(each)) for one in each
+        ]
+        self._dial_next(key)
+
+    def hang_up(self, key: bytes) -> None:
+        """End the dial or the link."""
+        self._untried.pop(key, None)
+        self._transport.hang_up(key)
+
+    def absorbs(self, event: WireEvent) -> bool:
+        """Take an event. True for a refusal after which another address is tried: the caller ignores that one."""
+        if isinstance(event, LinkRefused) and event.dialed and self._untried.get(event.peer):
+            self._dial_next(event.peer)
+            return True
+        if isinstance(event, LinkUp) or (isinstance(event, LinkRefused) and event.dialed):
+            self._untried.pop(event.peer, None)
+        return False
+
+    def _dial_next(self, key: bytes) -> None:
+        self._transport.dial(key, *self._untried[key].pop(0))

@@ -1,0 +1,113 @@
+"""A node that has lost all its links says so, counts only itself, and knows that its model is its own."""
+
+from __future__ import annotations
+
+import pytest
+from test_swarm import all_train, story, swarm_of
+
+from gossip.protocol.interface.messages import Phase
+from gossip.protocol.isolation import GRACE_S
+from gossip.sim.swarm import SimSwarm, SwarmSettings
+
+CALM = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
+
+
+def star(homes: int, settings: SwarmSettings = CALM) -> SimSwarm:
+    """One node that can be dialed, and others that have a link to it alone."""
+    swarm = SimSwarm(4, settings)
+    swarm.add("hub")
+    names = [f"h{number}" for number in range(homes)]
+    for number, name in enumerate(names):
+        swarm.addresses[name] = ""
+        swarm.add(name, ("hub",))
+        swarm.cut((name,), tuple(names[:number]))  # no introduction helps
+    assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
+    swarm.run(3)
+    return swarm
+
+
+def alarms(swarm: SimSwarm) -> list[str]:
+    return [node.name for node in swarm.nodes.values() if node.said("cut_off") or node.node.membership.cut_off_from]
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_without_the_only_reachable_node_each_says_so_and_counts_itself_alone(how: str) -> None:
+    swarm = star(6)
+    getattr(swarm, how)("hub")
+    swarm.run(GRACE_S + 0.5)
+    lost = 6 if how == "kill" else 5
+    assert [node.said("cut_off") for node in swarm.alive()] == [[{"members": lost}]] * 6
+    swarm.run(1.5)
+    home = swarm.nodes["h0"]
+    before = home.said("status")[-1]
+    swarm.run(10)
+    after = home.said("status")[-1]
+    assert (before["members"], after["members"], after["cut_off_from"]) == (1, 1, lost)
+    assert after["swarm_samples"] - before["swarm_samples"] <= 1.1 * (after["samples"] - before["samples"])
+    assert home.node.progress.training_members == 1
+    assert len(home.said("member_dead")) == (how == "kill"), "those it had no link to are not declared dead for that"
+
+
+def test_a_node_that_finds_the_others_again_says_so_and_counts_them() -> None:
+    swarm = swarm_of(3, settings=CALM)
+    swarm.cut(("n2",), ("n0", "n1"))
+    lost = swarm.nodes["n2"]
+    assert swarm.run(10, lambda: bool(lost.said("cut_off"))), story(swarm)
+    assert lost.said("cut_off") == [{"members": 2}] and alarms(swarm) == ["n2"]
+    swarm.network.heal()
+    assert swarm.run(20, swarm.views_agree), story(swarm)
+    swarm.run(2)
+    assert len(lost.said("reconnected")) == 1
+    assert (lost.said("status")[-1]["members"], lost.node.membership.status.cut_off_from) == (3, 0)
+
+
+def test_a_node_that_ends_alone_is_still_cut_off_also_after_a_restart() -> None:
+    swarm = star(2, SwarmSettings(every_steps=400, checkpoint_every_s=1.0, time_s=20.0))
+    swarm.kill("hub")
+    swarm.run(4)
+    swarm.stop("h1")
+    swarm.restart("h1")
+    assert swarm.run(60, lambda: not swarm.alive()), story(swarm)
+    for name in ("h0", "h1"):
+        node = swarm.nodes[name].node
+        assert node.life.settling.has_begun and node.membership.cut_off_from == 2
+
+
+def test_a_founder_whose_guests_have_left_is_not_cut_off_also_after_a_restart() -> None:
+    swarm = star(2)
+    swarm.stop("h0")
+    swarm.stop("h1")
+    swarm.run(5)
+    assert not alarms(swarm)
+    swarm.stop("hub")
+    swarm.restart("hub")
+    swarm.run(20)
+    assert swarm.nodes["hub"].node.phase == Phase.TRAINING and not alarms(swarm)
+
+
+def test_a_founder_is_not_cut_off_while_it_waits_or_by_a_newcomer_that_crashes() -> None:
+    swarm = SimSwarm(4, CALM)
+    founder = swarm.add("n0")
+    swarm.run(5)
+    swarm.add("n1", ("n0",))
+    assert swarm.run(5, lambda: bool(founder.said("member_alive")))
+    swarm.kill("n1")
+    swarm.run(10)
+    assert founder.said("member_dead") and not alarms(swarm)
+
+
+def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
+    """Not even those that have had no news of the others' end, or after a crash shortly before it."""
+    swarm = star(6, SwarmSettings(every_steps=400, time_s=12.0))
+    swarm.run(20, lambda: swarm.nodes["hub"].node.progress.run_s > 9.0)
+    swarm.kill("h5")
+    assert swarm.run(30, lambda: not swarm.alive()), story(swarm)
+    assert not alarms(swarm)
+
+
+def test_nodes_that_are_stopped_together_are_not_cut_off() -> None:
+    swarm = star(3)
+    for name in list(swarm.nodes):
+        swarm.stop(name)
+        swarm.run(GRACE_S / 4)
+    assert not alarms(swarm)
