@@ -1,0 +1,362 @@
+"""A node's control connection to one meeting point: it waits there for calls, and calls others.
+
+The connection comes from the port from which the node punches, so that the point sees what the router makes of that
+port. The point is not trusted: its frames are checked, its introductions are limited, and CURVE decides who a peer is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import errno
+import itertools
+import os
+import random
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gossip.errors import NetworkError, PeerError
+from gossip.net.meeting import frames
+from gossip.net.meeting.limits import DEFAULTS, Allowance
+from gossip.net.meeting.opening import relay_opening as relay_opening
+from gossip.net.meeting.proof import prove
+from gossip.net.name_lookup import NameLookup
+from gossip.net.security import KeyPair
+
+CALL_TIMEOUT_S = 4.0
+CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
+KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
+ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
+HANG_UP_S = 30.0  # after its last call, if the node does not wait there
+RETRY_FIRST_S, RETRY_MAX_S = 0.5, 15.0  # before the next connection; doubles each time
+_EVENTS_MAX = 1_024  # that nobody has taken
+
+_REFUSALS = {
+    frames.NOT_THERE: ("NOT_THERE", "that node does not wait at the meeting point {}"),
+    frames.BUSY: ("BUSY", "the meeting point {} has too many calls"),
+    frames.NO_RELAY: ("NO_RELAY", "no direct link is possible, and the meeting point {} has no relay to spare"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Registered:
+    """The point passes calls on to us. seen: our IP:PORT as it sees it."""
+
+    seen: str
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """The point cannot be reached. Reported once for each outage."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Introduced:
+    """Punch now, from `source_port` to `address` (IP:PORT). If that is "", RelayWanted follows by itself.
+
+    peer: for the callee, only what the caller claims to be.
+    """
+
+    token: str
+    peer: bytes
+    address: str
+    is_caller: bool
+    source_port: int
+
+
+@dataclass(frozen=True, slots=True)
+class RelayWanted:
+    """Connect to the point at `proxy` (IP:PORT), and write `relay_opening(token)` into that connection."""
+
+    token: str
+    proxy: str
+
+
+@dataclass(frozen=True, slots=True)
+class CallFailed:
+    """code: UNREACHABLE (the point is), NOT_THERE, BUSY or NO_RELAY."""
+
+    peer: bytes
+    code: str
+    reason: str
+
+
+MeetingEvent = Registered | Lost | Introduced | RelayWanted | CallFailed
+
+
+class _Question(NamedTuple):
+    """A frame that the point has yet to answer."""
+
+    peer: bytes
+    frame: frames.Call | frames.RelayRequest
+
+
+class _Token(NamedTuple):
+    """An introduction for which no relay has been offered yet."""
+
+    peer: bytes
+    raw: bytes
+
+
+class MeetingSession:
+    """Keeps the connection on a thread of its own, while the node waits or calls. Any thread may use its methods.
+
+    point: HOST:PORT. source_port: shared with the node's other sockets; any port is used if it is 0 or cannot be had.
+    wake: is called from the session's thread after each event, and must not block.
+    """
+
+    def __init__(
+        self, point: str, keys: KeyPair, *, source_port: int = 0, wake: Callable[[], None], registers: bool = False
+    ) -> None:
+        self.point = point
+        self.is_registered = False
+        self._keys, self._source_port, self._wake, self._registers = keys, source_port, wake, registers
+        self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
+        self._lock = threading.RLock()  # for `_is_closed`
+        self._is_closed = self._is_lost = False
+        self._numbers = itertools.count(1)
+        self._questions: dict[int, _Question] = {}
+        self._tokens: dict[str, _Token] = {}
+        self._incoming = Allowance(DEFAULTS.calls_by_callee, time.monotonic())
+        self._asked_at = 0.0
+        self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
+        self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
+        self._seen = self._proxy = ""
+        self._is_needed, self._is_looked_up = asyncio.Event(), asyncio.Event()
+        self._names = NameLookup(lambda: self._post(self._is_looked_up.set))
+        self._loop = asyncio.SelectorEventLoop()
+        self._task = self._loop.create_task(self._stay_connected())
+        self._thread = threading.Thread(target=self._run, name="meeting", daemon=True)
+        self._thread.start()
+
+    def register(self) -> None:
+        """Wait at the point from now on. Registered follows, after each reconnection too."""
+        self._post(self._start_waiting)
+
+    def call(self, peer: bytes) -> None:
+        """Introduced or CallFailed follows within CALL_TIMEOUT_S."""
+        self._post(lambda: self._ask(peer, frames.Call(next(self._numbers), self._keys.public, peer)))
+
+    def ask_for_relay(self, token: str) -> None:
+        """For the caller: RelayWanted follows at both ends, or CallFailed. Ignored if the token is used or expired."""
+        self._post(lambda: self._ask_for_relay(token))
+
+    def events(self) -> list[MeetingEvent]:
+        """Takes what has happened, oldest first."""
+        with self._lock:
+            taken = list(self._events)
+            self._events.clear()
+        return taken
+
+    def close(self) -> None:
+        """Ends the connection and the thread. `wake` is not called afterwards."""
+        with self._lock:
+            self._post(self._task.cancel)
+            self._is_closed = True
+        self._thread.join(1.0)
+
+    def _post(self, action: Callable[[], object]) -> None:
+        with self._lock:
+            if not self._is_closed:
+                self._loop.call_soon_threadsafe(action)
+
+    # Everything below runs on the session's thread.
+
+    def _run(self) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            self._loop.run_until_complete(self._task)
+        self._loop.run_until_complete(asyncio.sleep(0))  # lets the connection close
+        self._loop.close()
+
+    def _report(self, event: MeetingEvent) -> None:
+        with self._lock:
+            if not self._is_closed:
+                self._events.append(event)
+                self._wake()
+
+    def _send(self, frame: frames.Frame) -> None:
+        if self._writer and not self._writer.is_closing():
+            self._writer.write(frames.encode(frame))
+
+    def _start_waiting(self) -> None:
+        if not self._registers:
+            self._registers = True
+            self._is_needed.set()
+            if self._writer:
+                self._send(frames.Register(self._keys.public, self._proof))
+
+    def _ask_for_relay(self, token: str) -> None:
+        if known := self._tokens.get(token):
+            self._ask(known.peer, frames.RelayRequest(next(self._numbers), known.raw))
+
+    def _ask(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
+        self._questions[frame.number] = _Question(peer, frame)
+        self._asked_at = time.monotonic()
+        reason = f"the meeting point {self.point} does not answer"
+        self._loop.call_later(CALL_TIMEOUT_S, self._fail, frame.number, "UNREACHABLE", reason)
+        self._is_needed.set()
+        self._send(frame)
+
+    def _fail(self, number: int, code: str, reason: str) -> None:
+        if question := self._questions.pop(number, None):
+            self._report(CallFailed(question.peer, code, reason))
+
+    async def _stay_connected(self) -> None:
+        retry_s = RETRY_FIRST_S
+        while True:
+            while not (self._registers or self._questions):
+                self._is_needed.clear()
+                await self._is_needed.wait()
+            began_at = time.monotonic()
+            why = await self._connect_and_talk()
+            if not why or (self._proof and not self._registers and not self._questions):
+                continue
+            if time.monotonic() - began_at > RETRY_MAX_S and self._proof:
+                retry_s = RETRY_FIRST_S
+            self._on_lost(why)
+            self._is_needed.clear()
+            with contextlib.suppress(TimeoutError):  # a new call does not wait
+                async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # nor do all nodes return at once
+                    await self._is_needed.wait()
+            retry_s = min(2 * retry_s, RETRY_MAX_S)
+
+    def _on_lost(self, why: str) -> None:
+        if not self._is_lost:
+            self._is_lost = True
+            self._report(Lost(why))
+        if not self._proof:  # else the point may have restarted, and the next connection asks again
+            for number in list(self._questions):
+                self._fail(number, "UNREACHABLE", f"the meeting point {self.point} cannot be reached: {why}")
+
+    async def _connect_and_talk(self) -> str:
+        """Returns why the connection has failed or ended; "" if it was no longer needed."""
+        self._proof = b""
+        try:
+            reader, writer = await asyncio.open_connection(sock=await self._connect())
+            try:
+                await self._talk(reader, writer)
+            finally:
+                self._writer, self.is_registered = None, False
+                writer.transport.abort()
+        except PeerError:
+            return "what answers there is no meeting point of this version"
+        except NetworkError as error:
+            return str(error)
+        except OSError as error:
+            return os.strerror(error.errno).lower() if error.errno else "it does not answer"
+        return ""
+
+    async def _connect(self) -> socket.socket:
+        """A connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
+        answer = self._names.look_up(self.point)
+        while not answer.done():
+            await self._is_looked_up.wait()
+            self._is_looked_up.clear()
+        failure: Exception = NetworkError("its name has no address")
+        for self._proxy in answer.result():
+            for port in dict.fromkeys((self._source_port, 0)):
+                try:
+                    return await _connection(self._proxy, port)
+                except OSError as error:
+                    failure = error
+                    if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
+                        break
+        raise failure
+
+    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Returns when the connection is no longer needed. Raises OSError, NetworkError or PeerError."""
+        parser = frames.Parser()
+        writer.write(frames.encode(frames.Hello()))
+        is_answer_due, sent_at = True, time.monotonic()
+        while self._registers or self._questions or time.monotonic() < self._asked_at + HANG_UP_S:
+            left_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.monotonic()
+            try:
+                async with asyncio.timeout(left_s):
+                    data = await reader.read(1_024)
+            except TimeoutError:
+                if is_answer_due:
+                    raise
+                self._send(frames.KeepAlive())
+                is_answer_due, sent_at = True, time.monotonic()
+                continue
+            if not data:
+                raise NetworkError("it has closed the connection")
+            for frame in parser.feed(data):
+                is_answer_due = False
+                if self._writer:
+                    self._on_frame(frame, writer.get_extra_info("sockname")[1])
+                else:
+                    self._on_greeting(frame, writer)
+
+    def _on_greeting(self, frame: frames.Frame, writer: asyncio.StreamWriter) -> None:
+        if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
+            raise PeerError("MALFORMED", "no challenge of this version")
+        self._proof = prove(self._keys.secret, frame.key)
+        self._writer, self._seen = writer, frames.address_of(frame.seen)
+        if self._registers:
+            self._send(frames.Register(self._keys.public, self._proof))
+        else:
+            self._is_lost = False
+        for question in self._questions.values():
+            self._send(question.frame)
+
+    def _on_frame(self, frame: frames.Frame, source_port: int) -> None:
+        match frame:
+            case frames.Accepted() if self._registers and not self.is_registered:
+                self.is_registered, self._is_lost = True, False
+                self._report(Registered(self._seen))
+            case frames.Introduction():
+                self._on_introduction(frame, source_port)
+            case frames.RelayOffer(token) if self._tokens.pop(token.hex(), None):
+                self._questions = {
+                    number: question
+                    for number, question in self._questions.items()
+                    if question.frame != frames.RelayRequest(number, token)
+                }
+                self._report(RelayWanted(token.hex(), self._proxy))
+            case frames.Refusal(number, code):
+                name, reason = _REFUSALS.get(code, _REFUSALS[frames.BUSY])
+                self._fail(number, name, reason.format(self.point))
+
+    def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
+        if question := self._questions.pop(frame.number, None):
+            peer = question.peer
+        elif not frame.number and self.is_registered and self._incoming.take(time.monotonic()):
+            peer = frame.peer
+        else:
+            return
+        token = frame.token.hex()
+        self._tokens[token] = _Token(peer, frame.token)
+        self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
+        self._report(Introduced(token, peer, frames.address_of(frame.place), bool(frame.number), source_port))
+
+
+async def _connection(address: str, source_port: int) -> socket.socket:
+    """A connection to IP:PORT from a port that other sockets use too. Raises OSError."""
+    host, _, port = address.rpartition(":")
+    family, kind, _, _, place = socket.getaddrinfo(
+        host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+    )[0]
+    made = socket.socket(family, kind, socket.IPPROTO_TCP)
+    try:
+        made.setblocking(False)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with contextlib.suppress(OSError, AttributeError):  # BSD and macOS need it, Windows lacks it
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        # Close by a reset: TIME_WAIT would block the next connection, which has the same ports and addresses.
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if os.name == "nt" else "ii", 1, 0))
+        made.bind(("", source_port))
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            await asyncio.get_running_loop().sock_connect(made, place)
+    except BaseException:
+        made.close()
+        raise
+    return made

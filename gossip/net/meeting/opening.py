@@ -1,0 +1,48 @@
+"""How a relay connection begins: with a one-time token, which the point removes from the stream. It answers nothing.
+
+libzmq makes the connection and writes ZMTP's signature, while the node writes the token into the same connection, so
+either may come first. libzmq then waits for the other end. Its SOCKS5 client could send a token by itself, but is not
+safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. Knows bytes, no sockets.
+"""
+
+from __future__ import annotations
+
+from gossip.errors import PeerError
+from gossip.net.meeting.frames import TOKEN_BYTES
+
+_MARK = b"\x80gsmt"
+_OPENING_BYTES = len(_MARK) + TOKEN_BYTES
+_SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # its first byte, and its length (ZeroMQ RFC 23)
+_HELD_BYTES_MAX = 64  # a whole ZMTP greeting
+FIRST_BYTES = (_MARK[0], _SIGNATURE)  # no control frame begins with one of these
+
+
+def relay_opening(token: str) -> bytes:
+    """What a node writes into a relay connection. token: in hexadecimal, as events have it."""
+    return _MARK + bytes.fromhex(token)
+
+
+class OpeningReader:
+    """Reads a relay connection until the other end is there."""
+
+    def __init__(self) -> None:
+        self.held = b""  # for the other end
+        self._has_token = False
+
+    def feed(self, data: bytes) -> bytes:
+        """The token, once, when `data` completes it; else b"". Raises PeerError (MALFORMED, OVERSIZED)."""
+        self.held += data
+        token = b"" if self._has_token else self._cut_token()
+        if len(self.held) > _HELD_BYTES_MAX:
+            raise PeerError("OVERSIZED", "data before the other end is there")
+        return token
+
+    def _cut_token(self) -> bytes:
+        start = _SIGNATURE_BYTES if self.held.startswith(bytes([_SIGNATURE])) else 0
+        opening = self.held[start : start + _OPENING_BYTES]
+        if not _MARK.startswith(opening[: len(_MARK)]):
+            raise PeerError("MALFORMED", "a relay connection without a token")
+        if len(opening) < _OPENING_BYTES:
+            return b""
+        self.held, self._has_token = self.held[:start] + self.held[start + _OPENING_BYTES :], True
+        return opening[len(_MARK) :]

@@ -1,0 +1,44 @@
+"""Proves to a meeting point that a node holds the secret of its CURVE key, which cannot sign.
+
+The point makes an X25519 key for each connection. Both sides compute the shared secret, and the node sends an HMAC made
+with it, so a proof is worthless on any other connection. A dishonest point may present a member's key as its own. It
+then learns only that HMAC, from which neither the shared secret nor CURVE's key (HSalsa20 of that secret) follows.
+"""
+
+from __future__ import annotations
+
+import hmac
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+
+from gossip.errors import PeerError
+
+_PURPOSE = b"gossip meeting point: register 1"
+
+
+def prove(secret: bytes, challenge: bytes) -> bytes:
+    """The proof of a node's secret key. Raises PeerError if the challenge is no usable key."""
+    own = X25519PrivateKey.from_private_bytes(secret)
+    return _mac(own, challenge, challenge + own.public_key().public_bytes_raw())
+
+
+class Verifier:
+    """The point's side, for one connection. `challenge` is sent to the node."""
+
+    def __init__(self) -> None:
+        self._own = X25519PrivateKey.generate()
+        self.challenge = self._own.public_key().public_bytes_raw()
+
+    def accepts(self, key: bytes, proof: bytes) -> bool:
+        try:
+            return hmac.compare_digest(proof, _mac(self._own, key, self.challenge + key))
+        except PeerError:
+            return False
+
+
+def _mac(own: X25519PrivateKey, other: bytes, both_keys: bytes) -> bytes:
+    try:
+        shared = own.exchange(X25519PublicKey.from_public_bytes(other))
+    except ValueError as error:  # with a point of small order, anybody knows the secret (RFC 7748, section 6.1)
+        raise PeerError("MALFORMED", "a key of small order") from error
+    return hmac.digest(shared, _PURPOSE + both_keys, "sha256")

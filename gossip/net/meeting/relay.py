@@ -1,0 +1,86 @@
+"""Copies bytes between the two connections of a relayed link, within the caps. They are encrypted end to end.
+
+Buffers are small: when one end is slow, the point stops reading from the other, whose pacing then sees the delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+
+from gossip.net.meeting.limits import DAY_S, Allowance, Counters, Limits, Rate
+
+READ_BYTES = 32_768  # at a time; also the most that waits to be sent before reading stops
+_BURST_S = 0.1
+# The kernel's receive buffer grows to megabytes by itself, which is seconds of delay before a slow end. It is fixed at
+# the cap times a long round trip instead, unless that is more than Linux grants by default (twice net.core.rmem_max).
+_ROUND_TRIP_S, _RECEIVE_BYTES_MAX = 0.1, 425_984
+
+
+class DailyBudget:
+    """The bytes that all relays may still copy. It starts anew every 24 hours."""
+
+    def __init__(self, bytes_per_day: float, now: float) -> None:
+        self._bytes_per_day = self._left = bytes_per_day
+        self._renewed_at = now
+
+    def is_used_up(self, now: float) -> bool:
+        if now >= self._renewed_at + DAY_S:
+            self._left, self._renewed_at = self._bytes_per_day, now
+        return self._left <= 0
+
+    def spend(self, size: int) -> None:
+        self._left -= size
+
+
+class Direction:
+    """One direction of a relayed link. Reads from `source` unless the rate is exceeded or `sink` is full."""
+
+    def __init__(
+        self,
+        source: asyncio.Transport,
+        sink: asyncio.Transport,
+        limits: Limits,
+        budget: DailyBudget,
+        counters: Counters,
+    ) -> None:
+        self._source, self._sink, self._budget, self._counters = source, sink, budget, counters
+        rate = limits.relay_bytes_per_s
+        self._allowance = Allowance(Rate(rate, rate * _BURST_S), time.monotonic())
+        self._is_sink_full = self._is_too_fast = False
+        # A low cap gets short reads, so that the pause after one does not hold up the link's heartbeats.
+        self.read_bytes = int(max(256, min(READ_BYTES, rate * _BURST_S)))
+        sink.set_write_buffer_limits(READ_BYTES)
+        with contextlib.suppress(OSError, AttributeError):  # not every system has this option
+            sink.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
+        if (window := max(2 * READ_BYTES, rate * _ROUND_TRIP_S)) <= _RECEIVE_BYTES_MAX:
+            with contextlib.suppress(OSError):
+                source.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, int(window))
+
+    def copy(self, data: bytes, now: float) -> None:
+        if self._budget.is_used_up(now):
+            self._counters.over_limit += 1
+            self._source.abort()
+        elif not self._sink.is_closing():
+            self._budget.spend(len(data))
+            self._counters.relayed_bytes += len(data)
+            self._sink.write(data)
+            if wait_s := self._allowance.spend(len(data), now):
+                self._set_too_fast(True)
+                asyncio.get_running_loop().call_later(wait_s, self._set_too_fast, False)
+
+    def set_sink_full(self, is_full: bool) -> None:
+        self._is_sink_full = is_full
+        self._steer()
+
+    def _set_too_fast(self, is_too_fast: bool) -> None:
+        self._is_too_fast = is_too_fast
+        self._steer()
+
+    def _steer(self) -> None:
+        if self._is_sink_full or self._is_too_fast:
+            self._source.pause_reading()
+        else:
+            self._source.resume_reading()

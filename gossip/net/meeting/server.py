@@ -1,0 +1,104 @@
+"""Runs a meeting point on a thread of its own. It has one listening socket, and opens no connection itself."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import socket
+import sys
+import threading
+import time
+
+from gossip.errors import NetworkError
+from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
+from gossip.net.meeting.visitors import Tables, Visitor
+
+_BACKLOG = 128
+# Open files besides admitted connections: asyncio accepts a backlog at a time, and closes the refused ones later.
+_SPARE_FILES = 4 * _BACKLOG
+
+
+class MeetingPoint:
+    """Listens from its creation, and serves while the context lasts.
+
+    port: 0 for any. host: "" for every IPv4 and IPv6 address. Raises NetworkError if they cannot be used.
+    `limits` has fewer connections than asked for if the system allows too few open files.
+    """
+
+    def __init__(self, port: int, host: str = "", limits: Limits = DEFAULTS) -> None:
+        files = allow_open_files(limits.connections_max + _SPARE_FILES)
+        connections_max = min(limits.connections_max, max(files - _SPARE_FILES, files // 2))
+        self.limits = dataclasses.replace(limits, connections_max=connections_max)
+        self._listener = _listen(host, port)
+        self.port: int = self._listener.getsockname()[1]
+        self.ip: str = self._listener.getsockname()[0]
+        self._tables = Tables(self.limits)
+        self._loop = asyncio.SelectorEventLoop()  # it reads one socket at a time, so all can share a buffer
+        self._is_over = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="meeting-point", daemon=True)
+
+    def __enter__(self) -> MeetingPoint:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._loop.call_soon_threadsafe(self._is_over.set)
+        self._thread.join()
+        self._loop.close()
+
+    def counters(self) -> Counters:
+        """A copy, for any thread."""
+        return dataclasses.replace(self._tables.counters)
+
+    def _run(self) -> None:
+        self._loop.run_until_complete(self._serve())
+
+    async def _serve(self) -> None:
+        tables, limits = self._tables, self.limits
+        server = await self._loop.create_server(lambda: Visitor(tables), sock=self._listener, backlog=_BACKLOG)
+        sweep_every_s = min(limits.greeting_s, limits.idle_s, limits.token_s) / 5
+        while not self._is_over.is_set():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_over.wait(), sweep_every_s)
+            tables.sweep(time.monotonic())
+        self._loop.remove_reader(self._listener)
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})  # connections that are being accepted
+        server.close()
+        for visitor in list(tables.visitors):
+            visitor.transport.abort()
+        await asyncio.sleep(0)  # lets them close
+
+
+def allow_open_files(wanted: int) -> int:
+    """Raises this process's limit of open files towards `wanted`, as far as it may. Returns how many it may open."""
+    if sys.platform == "win32":
+        return 512  # what select() takes there
+    import resource
+
+    soft, hard = (wanted if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+    if soft < min(wanted, hard):
+        with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum than it reports
+            resource.setrlimit(
+                resource.RLIMIT_NOFILE, (min(wanted, hard), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+            )
+            return min(wanted, hard)
+    return soft
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    host = host.strip("[]")
+    has_both = host in ("", "::") and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_both or ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=has_both)
+    except (OSError, TypeError) as error:  # TypeError: what cannot be a name
+        number = getattr(error, "errno", None) or 0
+        why = os.strerror(number) if number > 0 else "no such host"
+        raise NetworkError(
+            f"a meeting point cannot listen on port {port}{f' of {host}' if host else ''} ({why}); "
+            f"choose another port{', or an address of this machine' if host else ''}"
+        ) from error
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+    return listener
