@@ -42,7 +42,7 @@ MAY_IMPORT = {
     "training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol runs spec training util",
     "torch": "kernels loop mixing protocol",
-    "ui": "history live observe runs spec",
+    "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
     "training ui util",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
