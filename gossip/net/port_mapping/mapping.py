@@ -149,7 +149,7 @@ class PortMapping:
         )
 
     def _clients(self, gateway: Gateway) -> list[Client]:
-        """The one that holds the mapping, then new ones: after a restart, a router's UPnP may be at another port."""
+        """The one that holds the mapping, then new ones: a restarted router may have other protocols and ports."""
         held = [self._held[1]] if self._held and self._held[0] == gateway else []
         given = (gateway, self._port, self._timing.answer_s)
         return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]

@@ -29,11 +29,15 @@ class UpnpClient:
         self._port = port
         self._timeout_s = timeout_s
         self._device: Any = None
+        self._has_answered = False
         self._outside_port = 0  # 0 until one is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        self._device = self._device or self._connect()
+        if not self._has_answered:  # searching first also keeps miniupnpc from printing each failed connection
+            self._device = self._connect()
+        self._has_answered = False
         host = self._outside_host()
+        self._has_answered = True
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
             try:

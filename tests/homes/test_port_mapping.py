@@ -1,0 +1,83 @@
+"""A real miniupnpd maps, renews and removes a port by each protocol."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+from home_lab import internet
+from homelab import Host, Internet
+
+pytestmark = [pytest.mark.root, pytest.mark.xdist_group("port_mapping")]
+
+# Listens on port 7700, and keeps it mapped until its input ends. Prints each outside address, or the error.
+MAPPER = """
+import socket, sys
+from gossip.errors import NetworkError
+from gossip.net.port_mapping.mapping import PortMapping, Timing
+server = socket.create_server(("", 7700))
+mapping = PortMapping(7700, print, timing=Timing(renewal_s_max=0.2, open_s=60, close_s=60))
+try:
+    print(mapping.open(), mapping.protocol)
+except NetworkError as error:
+    print(error)
+sys.stdin.read()
+mapping.close()
+"""
+CALLER = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 30)"
+
+
+@pytest.fixture(scope="module")
+def net() -> Iterator[Internet]:
+    with internet(round_trip_s=0) as lab:
+        yield lab
+
+
+@contextlib.contextmanager
+def mapper(machine: Host) -> Iterator[Iterator[str]]:
+    """The lines that MAPPER prints there."""
+    command = [*machine.prefix, sys.executable, "-u", "-c", MAPPER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield (line.strip() for line in process.stdout)
+        process.communicate(timeout=60)
+    assert process.returncode == 0
+
+
+@pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
+def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str) -> None:
+    """Both ask for port 7700. A renewal tells the first one that the router's address has changed."""
+    home, caller = net.home("upnp", machines=2, protocols=[protocol.lower()]), net.public_host()
+    with mapper(home.machines[0]) as first:
+        assert next(first) == f"{home.outside}:7700 {protocol}"
+        with mapper(home.machines[1]) as second:
+            port = next(second).removeprefix(f"{home.outside}:").removesuffix(f" {protocol}")
+            assert sorted(home.mapped_ports()) == sorted([7700, int(port)])
+            caller.run(sys.executable, "-c", CALLER, home.outside, port)
+        assert home.mapped_ports() == [7700]
+
+        network = home.outside.rpartition(".")[0]
+        home.router.configure(
+            f"address del {home.outside}/24 dev wan",
+            f"address add {network}.3/24 dev wan",
+            f"route replace default via {network}.1",
+        )
+        assert next(filter(None, first)) == f"{network}.3:7700"
+        caller.run(sys.executable, "-c", CALLER, f"{network}.3", "7700")
+    assert home.mapped_ports() == []
+
+
+def test_double_nat_is_named(net: Internet) -> None:
+    home = net.home("double-upnp")
+    with mapper(home.machines[0]) as lines:
+        assert "(double NAT); use a meeting point (--meet" in next(lines)
+        assert home.mapped_ports() == []
+
+
+def test_without_ipv4_no_router_is_asked(net: Internet) -> None:
+    home = net.home("masquerade", ip=(6,))
+    with mapper(home.machines[0]) as lines:
+        assert "no IPv4 route" in next(lines)
+    assert home.requests() == 0

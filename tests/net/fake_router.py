@@ -1,0 +1,145 @@
+"""A home router on loopback that speaks PCP, NAT-PMP and UPnP, with the faults that real ones have."""
+
+from __future__ import annotations
+
+import re
+import select
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+from gossip.net.port_mapping.gateway import Gateway
+
+HOST = "127.0.0.1"
+SERVICE = "urn:schemas-upnp-org:service:WANIPConnection:1"
+DESCRIPTION = (
+    "<root><device><serviceList><service><serviceType>{}</serviceType><controlURL>{}</controlURL></service>"
+    "</serviceList></device></root>"
+)
+
+
+class FakeRouter:
+    """`table` has, for each outside port, the inside host and port, a description, and the lifetime in seconds."""
+
+    def __init__(self, *protocols: str) -> None:
+        self.protocols = set(protocols)
+        self.outside = "11.0.0.2"
+        self.table: dict[int, tuple[str, int, str, int]] = {}
+        self.grants = 0
+        self.refuses = False
+        self.is_permanent_only = False
+        self.renews_in_place = True
+        self.alter: Callable[[bytes], bytes] = lambda answer: answer  # applied to each datagram that it sends
+        self.answers_from: socket.socket | None = None
+        self.may_answer_http = threading.Event()
+        self.may_answer_http.set()
+        self.control_url = "/control"
+        self._pcp, self._ssdp = udp_socket(), udp_socket()
+        self._http = HTTPServer((HOST, 0), _Handler)
+        self._http.router = self
+        self.location = f"http://{HOST}:{self._http.server_port}/root.xml"
+        self.gateway = Gateway(HOST, self._pcp.getsockname()[1], self._ssdp.getsockname()[1], ssdp_group=None)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._serve, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._stopped.set()
+        self.may_answer_http.set()
+        self._thread.join()
+        for each in (self._pcp, self._ssdp, self._http.socket):
+            each.close()
+
+    def _serve(self) -> None:
+        while not self._stopped.is_set():
+            for ready in select.select([self._pcp, self._ssdp, self._http], [], [], 0.01)[0]:
+                if ready is self._http:
+                    self._http.handle_request()
+                    continue
+                request, sender = ready.recvfrom(2048)
+                if answer := self._search() if ready is self._ssdp else self._pcp_or_nat_pmp(request):
+                    (self.answers_from or ready).sendto(self.alter(answer), sender)
+
+    def _search(self) -> bytes:
+        return f"HTTP/1.1 200 OK\r\nLocation: {self.location}\r\n\r\n".encode() if "UPnP" in self.protocols else b""
+
+    def _pcp_or_nat_pmp(self, request: bytes) -> bytes:
+        result = 2 if self.refuses else 0
+        if request[0] == 2 and "PCP" in self.protocols:
+            lifetime_s, inside, wanted = struct.unpack("!4xI32xHH16x", request)
+            port = self._map(inside, wanted, lifetime_s, owner=request[24:36].hex())
+            host = bytes(10) + b"\xff\xff" + socket.inet_aton(self.outside)
+            return struct.pack("!BBxBI16x18sH16s", 2, 0x81, result, lifetime_s, request[24:42], port, host)
+        if "NAT-PMP" not in self.protocols:
+            return b""
+        if request[0] != 0:
+            return struct.pack("!BBH4x", 0, 0, 1)
+        if request[1] == 0:
+            return struct.pack("!BBH4x4s", 0, 128, result, socket.inet_aton(self.outside))
+        inside, wanted, lifetime_s = struct.unpack("!4xHHI", request)
+        port = self._map(inside, wanted, lifetime_s, owner="NAT-PMP")
+        return struct.pack("!BBH4xHHI", 0, 130, result, inside, port, lifetime_s)
+
+    def _map(self, inside: int, port: int, lifetime_s: int, owner: str) -> int:
+        table = {outside: entry for outside, entry in self.table.items() if entry[:3] != (HOST, inside, owner)}
+        while port in table:
+            port += 1
+        if lifetime_s and not self.refuses:
+            table[port] = (HOST, inside, owner, lifetime_s)
+            self.grants += 1
+        self.table = table
+        return port
+
+    def soap(self, action: str, given: dict[str, str]) -> dict[str, object]:
+        """The fields of the answer. Like the worst routers, it lets anybody overwrite or delete any mapping."""
+        port = int(given.get("NewExternalPort", 0))
+        if action == "GetExternalIPAddress":
+            return {"NewExternalIPAddress": self.outside}
+        if action == "AddPortMapping":
+            return self._add(port, given)
+        if port not in self.table:
+            return {"errorCode": 714}
+        if action == "DeletePortMapping":
+            del self.table[port]
+            return {}
+        names = ("NewInternalClient", "NewInternalPort", "NewPortMappingDescription", "NewLeaseDuration")
+        return dict(zip(names, self.table[port], strict=True))
+
+    def _add(self, port: int, given: dict[str, str]) -> dict[str, object]:
+        lifetime_s = int(given["NewLeaseDuration"])
+        if self.refuses:
+            return {"errorCode": 606}
+        if self.is_permanent_only and lifetime_s:
+            return {"errorCode": 725}
+        if port in self.table and not self.renews_in_place:
+            return {"errorCode": 718}
+        inside = (given["NewInternalClient"], int(given["NewInternalPort"]))
+        self.table[port] = (*inside, given["NewPortMappingDescription"], lifetime_s)
+        self.grants += 1
+        return {}
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self._send(200, DESCRIPTION.format(SERVICE, self.server.router.control_url))
+
+    def do_POST(self) -> None:
+        router = self.server.router
+        router.may_answer_http.wait()
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        if "UPnP" in router.protocols:
+            action = self.headers["SOAPAction"].strip('"').partition("#")[2]
+            fields = router.soap(action, dict(re.findall(r"<(New\w+)>([^<]*)<", body)))
+            text = "".join(f"<{name}>{value}</{name}>" for name, value in fields.items())
+            self._send(500 if "errorCode" in fields else 200, f"<Envelope><Body>{text}</Body></Envelope>")
+
+    def _send(self, status: int, text: str) -> None:
+        self.wfile.write(f"HTTP/1.1 {status} -\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())
+
+
+def udp_socket(host: str = HOST) -> socket.socket:
+    udp = socket.socket(type=socket.SOCK_DGRAM)
+    udp.bind((host, 0))
+    return udp

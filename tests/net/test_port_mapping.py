@@ -1,0 +1,291 @@
+"""A port is mapped, renewed and removed at a fake router on loopback. tests/homes has the same with a real one."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import queue
+import random
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+from fake_router import HOST, FakeRouter, udp_socket
+
+from gossip.errors import NetworkError
+from gossip.net.port_mapping import PortMapping, gateway, mapping
+from gossip.net.port_mapping.interface import MappingError
+from gossip.net.port_mapping.mapping import Timing
+from gossip.net.port_mapping.nat_pmp import NatPmpClient
+from gossip.net.port_mapping.pcp import PcpClient
+
+BUSY_S = 30.0
+QUICK = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=BUSY_S, close_s=BUSY_S)
+CLIENTS = {"PCP": "PcpClient", "NAT-PMP": "NatPmpClient", "UPnP": "UpnpClient"}
+each_protocol = pytest.mark.parametrize("protocol", CLIENTS)
+
+
+class Home:
+    """A router, and a machine behind it that wants port 7700."""
+
+    def __init__(self, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.router = stack.enter_context(contextlib.closing(FakeRouter()))
+        self.changes: queue.Queue[str] = queue.Queue()
+        self._stack, self._monkeypatch = stack, monkeypatch
+
+    def speaks(self, *protocols: str) -> None:
+        """The router answers these, and their clients wait for it on a busy machine too. The others give up soon."""
+        if "UPnP" in protocols and sys.version_info >= (3, 14):
+            pytest.importorskip("miniupnpc")  # see requirements.txt
+        self.router.protocols = set(protocols)
+        for name in map(CLIENTS.get, protocols):
+            client = getattr(mapping, name)
+            self._monkeypatch.setattr(mapping, name, lambda at, port, _, *more, c=client: c(at, port, BUSY_S, *more))
+
+    def open(self, **timing: float) -> str:
+        self.mapping = PortMapping(
+            7700,
+            self.changes.put,
+            find_gateway=lambda: self.router.gateway,
+            timing=dataclasses.replace(QUICK, **timing),
+        )
+        self._stack.callback(self.mapping.close)
+        return self.mapping.open()
+
+    def next_change(self) -> str:
+        return self.changes.get(timeout=BUSY_S)
+
+    def wait_for_renewal(self) -> None:
+        grants = self.router.grants
+        wait_until(lambda: self.router.grants >= grants + 2)
+
+
+@pytest.fixture
+def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
+    with contextlib.ExitStack() as stack:
+        yield Home(stack, monkeypatch)
+
+
+def wait_until(is_done: Callable[[], object]) -> None:
+    deadline = time.monotonic() + BUSY_S
+    while not is_done():
+        assert time.monotonic() < deadline
+        time.sleep(0.002)
+
+
+@each_protocol
+def test_a_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol: str) -> None:
+    home.speaks(protocol)
+    assert (home.open(), home.mapping.protocol) == ("11.0.0.2:7700", protocol)
+    home.wait_for_renewal()
+    assert [(port, *entry[:2], entry[3]) for port, entry in home.router.table.items()] == [(7700, HOST, 7700, 120)]
+    home.mapping.close()
+    home.mapping.close()
+    assert not home.router.table and home.changes.empty()
+
+
+def test_pcp_comes_first(home: Home) -> None:
+    home.speaks(*CLIENTS)
+    home.open()
+    assert home.mapping.protocol == "PCP"
+
+
+@each_protocol
+@pytest.mark.parametrize("owner", [("192.168.1.11", 7700, "gossip", 0), (HOST, 7700, "forwarded by hand", 0)])
+def test_a_taken_port_stays_with_its_owner(home: Home, protocol: str, owner: tuple) -> None:
+    home.speaks(protocol)
+    home.router.table[7700] = owner
+    port = int(home.open().partition(":")[2])
+    home.wait_for_renewal()
+    assert set(home.router.table) == {7700, port} and home.changes.empty()
+    home.mapping.close()
+    assert home.router.table == {7700: owner}
+
+
+@each_protocol
+@pytest.mark.parametrize("outside", ["192.168.0.2", "10.1.2.3", "100.64.0.2", "0.0.0.0"])
+def test_double_nat_is_named_and_leaves_no_mapping(home: Home, protocol: str, outside: str) -> None:
+    home.speaks(protocol)
+    home.router.outside = outside
+    with pytest.raises(NetworkError, match=r"\(double NAT\); .*--meet.* by hand on every router"):
+        home.open()
+    assert not home.router.table
+
+
+@each_protocol
+def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Home, protocol: str) -> None:
+    home.speaks(protocol)
+    home.open()
+    home.router.table = {}
+    home.wait_for_renewal()
+    assert list(home.router.table) == [7700] and home.changes.empty()
+    home.router.outside = "11.0.0.3"
+    assert home.next_change() == "11.0.0.3:7700"
+    home.router.outside = "100.64.0.2"
+    assert home.next_change() == ""
+    home.router.outside = "11.0.0.4"
+    assert home.next_change() == "11.0.0.4:7700"
+
+
+def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One failed renewal is no loss: the router still forwards."""
+    now_s, attempts = [0.0], []
+    monkeypatch.setattr(mapping, "time", type("Clock", (), {"monotonic": lambda: now_s[0]}))
+    home.speaks("PCP")
+    home.open()
+    home.router.refuses = True
+    home.router.alter = lambda answer: attempts.append(answer) or answer
+    wait_until(lambda: len(attempts) > 4)
+    assert home.changes.empty()
+    now_s[0] = 121.0
+    assert home.next_change() == ""
+    home.router.refuses = False
+    assert home.next_change() == "11.0.0.2:7700"
+
+
+def test_a_machine_that_moves_asks_its_new_router(home: Home) -> None:
+    home.speaks("PCP")
+    home.open()
+    with contextlib.closing(FakeRouter("PCP")) as other:
+        other.outside = "11.0.9.2"
+        home.router.gateway = other.gateway
+        assert home.next_change() == "11.0.9.2:7700"
+        home.mapping.close()
+        assert not other.table
+
+
+@pytest.mark.parametrize("renews_in_place", [True, False])
+@pytest.mark.parametrize("is_permanent_only", [True, False])
+def test_older_upnp_routers_keep_the_same_port(home: Home, is_permanent_only: bool, renews_in_place: bool) -> None:
+    """What an earlier run left behind is taken over, so that permanent mappings do not pile up."""
+    home.speaks("UPnP")
+    home.router.is_permanent_only, home.router.renews_in_place = is_permanent_only, renews_in_place
+    home.router.table[7700] = (HOST, 7700, "gossip", 0)
+    assert home.open() == "11.0.0.2:7700"
+    home.wait_for_renewal()
+    home.mapping.close()
+    assert not home.router.table and home.changes.empty()
+
+
+def test_a_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
+    home.speaks("UPnP")
+    home.open(renewal_s_max=BUSY_S)
+    home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)
+    home.mapping.close()
+    assert 7700 in home.router.table
+
+
+def test_a_silent_router_gets_one_sentence_with_the_ways_out(home: Home) -> None:
+    with pytest.raises(NetworkError) as raised:
+        home.open()
+    assert str(raised.value) == (
+        "cannot open port 7700: the router at 127.0.0.1 does not answer PCP, NAT-PMP or UPnP (they may be turned off); "
+        "use a meeting point (--meet HOST:PORT), or forward TCP port 7700 by hand on the router and pass --advertise"
+    )
+
+
+def test_each_refusal_is_named(home: Home) -> None:
+    home.speaks(*CLIENTS)
+    home.router.refuses = True
+    with pytest.raises(NetworkError, match="PCP: not authorized, NAT-PMP: not authorized, UPnP: Action not authorized"):
+        home.open()
+
+
+def test_without_miniupnpc_the_error_says_what_to_install(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    home.speaks("UPnP")
+    monkeypatch.setitem(sys.modules, "miniupnpc", None)
+    with pytest.raises(NetworkError, match="pip install miniupnpc"):
+        home.open()
+
+
+def test_a_stalling_router_holds_up_neither_open_nor_close(home: Home) -> None:
+    """The mapping that it grants too late is removed."""
+    home.speaks("UPnP")
+    home.router.may_answer_http.clear()
+    with pytest.raises(NetworkError, match=r"did not finish answering within 0\.3 s"):
+        home.open(open_s=0.3, close_s=0.01)
+    home.mapping.close()
+    home.router.may_answer_http.set()
+    wait_until(lambda: not home.mapping._thread.is_alive())
+    assert not home.router.table
+
+
+@each_protocol
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_answers_from_another_machine_are_ignored(home: Home, protocol: str) -> None:
+    home.router.protocols = {protocol}
+    with udp_socket("127.0.0.2") as home.router.answers_from, pytest.raises(NetworkError, match="does not answer"):
+        home.open()
+
+
+def test_an_answer_with_another_nonce_is_ignored(home: Home) -> None:
+    home.router.protocols = {"PCP"}
+    home.router.alter = lambda answer: answer[:24] + bytes(12) + answer[36:]
+    with pytest.raises(NetworkError, match="does not answer"):
+        home.open()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.parametrize("field", ["location", "control_url"])
+def test_upnp_requests_go_to_no_other_machine(home: Home, field: str) -> None:
+    home.router.protocols = {"UPnP"}
+    with socket.create_server(("127.0.0.2", 0)) as other:
+        setattr(home.router, field, f"http://127.0.0.2:{other.getsockname()[1]}/")
+        with pytest.raises(NetworkError):
+            home.open()
+        other.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            other.accept()
+
+
+def test_damaged_answers_raise_nothing_but_mapping_errors(home: Home) -> None:
+    draw = random.Random(0)
+
+    def damage(answer: bytes) -> bytes:
+        damaged = bytearray(answer)
+        damaged[draw.randrange(len(answer))] = draw.choice([0, 1, 255])
+        return bytes(damaged[: draw.choice([len(answer), draw.randrange(len(answer))])])
+
+    home.router.protocols, home.router.alter = {"PCP", "NAT-PMP"}, damage
+    given = (home.router.gateway, 7700, 0.004)
+    for client in [PcpClient(*given, nonce=bytes(12)), NatPmpClient(*given)] * 50:
+        with contextlib.suppress(MappingError):
+            lease = client.request(7700, 120)
+            assert lease.port and lease.lifetime_s
+
+
+@pytest.mark.parametrize("port", [0, -1, 65536])
+def test_only_real_ports_are_taken(port: int) -> None:
+    """To remove port 0 would remove all mappings of this machine."""
+    with pytest.raises(NetworkError, match="from 1 to 65535"):
+        PortMapping(port, print)
+
+
+def test_the_default_route_with_the_lowest_metric_names_the_gateway() -> None:
+    def row(destination: str, via: str, flags: int, metric: int, mask: str) -> str:
+        words = [f"{int.from_bytes(socket.inet_aton(ip), sys.byteorder):08X}" for ip in (destination, via, mask)]
+        return f"eth0\t{words[0]}\t{words[1]}\t{flags:04X}\t0\t0\t{metric}\t{words[2]}\t0\t0\t0\n"
+
+    table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
+    table += row("0.0.0.0", "10.8.0.1", 3, 0, "128.0.0.0") + row("0.0.0.0", "0.0.0.0", 1, 50, "0.0.0.0")
+    assert gateway.gateway_in_linux_table(table) == ""
+    table += row("0.0.0.0", "192.168.2.1", 3, 1000, "0.0.0.0") + row("0.0.0.0", "192.168.1.1", 3, 600, "0.0.0.0")
+    assert gateway.gateway_in_linux_table(table) == "192.168.1.1"
+
+
+def test_the_gateway_is_read_from_the_route_command_of_macos() -> None:
+    output = "   route to: default\ndestination: default\n       mask: default\n    gateway: {}\n  interface: en0\n"
+    found = [gateway.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
+    assert found == ["192.168.1.1", ""]
+
+
+def test_nothing_is_sent_or_loaded_before_open() -> None:
+    code = (
+        "import sys; seen = []; sys.addaudithook(lambda event, _: seen.append(event))\n"
+        "from gossip.net.port_mapping import PortMapping; PortMapping(7700, print).close()\n"
+        "print([event for event in seen if event.startswith('socket.')], 'miniupnpc' in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[] False\n"
