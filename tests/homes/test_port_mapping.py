@@ -50,6 +50,9 @@ def mapper(machine: Host) -> Iterator[Iterator[str]]:
 def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str) -> None:
     """Both ask for port 7700. A renewal tells the first one that the router's address has changed."""
     home, caller = net.home("upnp", machines=2, protocols=[protocol.lower()]), net.public_host()
+    for other, version in (("PCP", 2), ("NAT-PMP", 0)):
+        if other != protocol:  # rejected, not dropped: that saves the wait for each
+            home.router.run("nft", f"insert rule inet router to_router udp dport 5351 @th,64,8 {version} reject")
     with mapper(home.machines[0]) as first:
         assert next(first) == f"{home.outside}:7700 {protocol}"
         with mapper(home.machines[1]) as second:
