@@ -55,6 +55,10 @@ _KINDS: tuple[type[Message], ...] = (
     messages.Thanks,
     messages.GreetingsRequest,
     messages.Greetings,
+    messages.NeighboursRequest,
+    messages.Neighbours,
+    messages.IntroductionRequest,
+    messages.Introduction,
 )
 _ABOUT_DATA = (messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest)
 _TRAFFIC_OF: dict[int, str] = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossip.errors import InvariantError
-from gossip.protocol.connections.links import LINKS_MAX
+from gossip.protocol.connections.room import LINKS_HARD_MAX
 from gossip.protocol.exchanging.exchange import ANSWERING_MAX, LATE_MAX, OPEN_MAX
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX
 from gossip.protocol.members.probes import PROBES_MAX
@@ -36,7 +36,7 @@ def check(node: Node) -> None:
         me not in node.membership.members,
         me not in node.links.up,
         len(node.membership.members) <= MEMBERS_KNOWN_MAX,
-        len(node.links.up) <= LINKS_MAX,
+        len(node.links.up) <= LINKS_HARD_MAX,
         node.membership.probes <= PROBES_MAX,
         counts.open <= OPEN_MAX,
         counts.late <= LATE_MAX + OPEN_MAX,

@@ -125,7 +125,7 @@ class Node:
         self._handlers: dict[type, Callable[[Any, float], list[ev.Effect]]] = {
             LinkUp: self._on_link_up,
             AddressTried: lambda e, now: self.links.reachability.on_tried(e),
-            AddressChanged: lambda e, now: self.links.reachability.on_moved(e.address, now),
+            AddressChanged: lambda e, now: self.links.on_moved(e.address, now),
             LinkDown: self._on_link_down,
             LinkRefused: self._on_link_refused,
             ev.MessageReceived: self._on_message_received,
@@ -216,7 +216,7 @@ class Node:
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
             effects += self.donor.point_elsewhere(event.peer)
-        effects += self.links.on_link_up(event.peer, event.dialed, now, event.address, event.route)
+        effects += self.links.on_link_up(event, now)
         effects += self.life.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
         effects += self.commands.on_link_up(event.peer, now)
@@ -277,6 +277,8 @@ class Node:
                 return self._on_updates(peer, updates, now) + self.life.on_members(peer, now)
             case msg.DialBackRequest() | msg.DialBack():
                 return self.links.reachability.on_message(peer, message, now)
+            case msg.NeighboursRequest() | msg.Neighbours() | msg.IntroductionRequest() | msg.Introduction():
+                return self.links.on_introduction(peer, message, now)
             case msg.FragmentRequest(index):
                 in_debt = self.pacing.bucket.is_in_debt(now)
                 return self.donor.on_request(peer, index, self.life.is_trained, now, in_debt)

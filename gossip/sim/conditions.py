@@ -12,6 +12,7 @@ from dataclasses import dataclass, fields
 
 from gossip.errors import SpecError
 from gossip.sim.network import NetworkModel, Place
+from gossip.sim.routers import Router
 
 MBIT = 125_000.0  # bytes per megabit
 
@@ -20,7 +21,7 @@ LIMITS = {
     "upload_bytes_per_s": (1.0, math.inf), "download_bytes_per_s": (1.0, math.inf), "link_life_s": (1.0, math.inf),
     "distance_spread": (1.0, math.inf), "speed_spread": (1.0, math.inf),
     "regions": (1, math.inf), "region_bytes_per_s": (1.0, math.inf),
-    "loss": (0.0, 1.0), "strays": (0.0, 1.0), "unreachable": (0.0, 1.0),
+    "loss": (0.0, 1.0), "strays": (0.0, 1.0), "unreachable": (0.0, 1.0), "random_ports": (0.0, 1.0),
     "churn_per_min": (0.0, 60.0),  # a run of seconds may replace a fifth of its nodes
 }  # fmt: skip
 
@@ -45,7 +46,8 @@ class Conditions:
     loss: float = 0.0  # share of payload messages, as when a connection breaks while they are under way
     link_life_s: float = math.inf  # mean time until a connection breaks by itself
     strays: float = 0.0  # share of messages under way when a connection breaks that arrive later, some twice
-    unreachable: float = 0.0  # share of hosts that nobody can dial
+    unreachable: float = 0.0  # share of hosts that nobody can dial: each is behind a router
+    random_ports: float = 0.0  # share of those routers that choose random ports, so that punching fails
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
@@ -89,6 +91,13 @@ class Conditions:
         delay_s = self.delay_s / 4 * self.distance_spread ** (rng.random() - 0.5)
         return Place(delay_s=delay_s, region=number % self.regions)
 
+    def router(self, rng: random.Random) -> Router:
+        """Draw a new node's router."""
+        drawn = rng.random()
+        if drawn >= self.unreachable:
+            return Router.NONE
+        return Router.RANDOM_PORTS if drawn < self.unreachable * self.random_ports else Router.KEEPS_PORTS
+
     def slowness(self, rng: random.Random) -> float:
         """Draw a new node's step time, as a multiple of the modelled one."""
         return self.speed_spread ** (rng.random() - 0.5)
@@ -103,11 +112,11 @@ PRESETS = {
     "home": Conditions(
         upload_bytes_per_s=10 * MBIT, download_bytes_per_s=50 * MBIT, delay_s=0.03, jitter_s=0.01,
         distance_spread=4.0, loss=0.005, link_life_s=1800.0, strays=0.1, unreachable=0.6, speed_spread=4.0,
-        churn_per_min=0.02,
+        churn_per_min=0.02, random_ports=0.2,
     ),
     "hostile": Conditions(
         upload_bytes_per_s=2 * MBIT, download_bytes_per_s=10 * MBIT, delay_s=0.12, jitter_s=0.06, distance_spread=8.0,
         loss=0.1, link_life_s=120.0, strays=0.3, unreachable=0.5, speed_spread=10.0, churn_per_min=0.2,
-        partitions=(Partition(30.0, 60.0),),
+        partitions=(Partition(30.0, 60.0),), random_ports=0.5,
     ),
 }  # fmt: skip

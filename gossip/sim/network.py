@@ -22,17 +22,21 @@ from gossip.net.ledger import (
     message_bytes,
 )
 from gossip.protocol.interface.messages import QUEUE_MESSAGES
+from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
+    PUNCH_S,
     REPLACED,
     AddressTried,
     FramesReceived,
     LinkDown,
     LinkRefused,
     LinkUp,
+    Punch,
     WireEvent,
 )
 from gossip.sim.access_link import AccessLink
+from gossip.sim.routers import Routers
 from gossip.sim.world import World
 
 SILENCE_S = 4.0  # until missing heartbeats end the link to a silent peer
@@ -98,6 +102,7 @@ class _Host:
     downlink: AccessLink
     links: dict[bytes, _Link] = field(default_factory=dict)
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
+    punches: dict[bytes, Punch] = field(default_factory=dict)  # under way, by peer
     recorded_before: int = 0  # bytes in the ledger before this start
     settle_at: float = 0.0
 
@@ -108,6 +113,7 @@ class Network:
     def __init__(self, world: World, model: NetworkModel) -> None:
         self.model = model  # may be replaced while the world runs
         self.places: dict[bytes, Place] = {}
+        self.routers = Routers()
         self.malice: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}  # by host: changes what it sends
         self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` does not let `key` in
         self._between_regions = Ledger()  # all that hosts send to other regions
@@ -194,16 +200,40 @@ class Network:
             if key not in self._hosts:
                 return
             silence_s = self._dial_failure_s(key, peer, address, connect_s)
-            if silence_s is None and (why := self.refusal(key, peer)):
-                refused = LinkRefused(peer, address, "TICKET_REVOKED", why)
-                self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refused))
-            elif silence_s is None:
-                self._connect(key, peer)
+            if silence_s is None:
+                self._greet(key, peer, address)
             else:
                 refused = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
                 self._world.after(silence_s, lambda: self._deliver(key, refused))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
+
+    def punch(self, key: bytes, punch: Punch) -> None:
+        """A link opens if both ends punch within PUNCH_S, each at the port by which the other's connection leaves."""
+        host, peer = self._hosts[key], punch.peer
+        host.punches[peer] = punch
+
+        def arrive() -> None:
+            other = self._hosts.get(peer)
+            if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or other is None:
+                return
+            theirs = other.punches.get(key)
+            if punch.dials and self._listens_at(peer, punch.address, key):
+                del host.punches[peer]
+                self._greet(key, peer, punch.address)
+            elif theirs is not None and self._punches_meet(punch, theirs):
+                del host.punches[peer], other.punches[key]
+                dialer, dial = (key, punch) if punch.dials else (peer, theirs)
+                self._greet(dialer, dial.peer, dial.address, Route.PUNCHED)
+
+        def give_up() -> None:
+            if host.punches.get(peer) is punch:
+                del host.punches[peer]
+                if punch.dials and self._hosts.get(key) is host:
+                    host.deliver(LinkRefused(peer, punch.address, "UNREACHABLE", f"nobody answers at {punch.address}"))
+
+        self._world.after(3 * self._delay_s(key, peer), arrive)
+        self._world.after(PUNCH_S, give_up)
 
     def try_address(self, key: bytes, peer: bytes, address: str) -> None:
         def arrive() -> None:
@@ -274,10 +304,32 @@ class Network:
         """None where `peer` answers; else how long the dial takes to fail: `patience_s` if its packets are lost."""
         if (key, peer) in self._cut or (peer, key) in self._cut or (peer, address) in self._shut:
             return patience_s
+        if not self.routers.lets_in(key, peer):
+            return patience_s
         is_there = peer in self._hosts and address in self._hosts[peer].address.split(",")
         return None if is_there else self._delay_s(key, peer)
 
-    def _connect(self, key: bytes, peer: bytes) -> None:
+    def _listens_at(self, key: bytes, address: str, viewer: bytes) -> bool:
+        """Does a connection from `viewer` to the numeric `address` reach the listening port of `key`?"""
+        own = self._hosts[key].address.split(",")
+        is_open = any(each and self._dial_failure_s(viewer, key, each, 0.0) is None for each in own)
+        return is_open and address == self.routers.listening_address(key, viewer)
+
+    def _punches_meet(self, one: Punch, other: Punch) -> bool:
+        if one.dials == other.dials or (one.peer, other.peer) in self._cut or (other.peer, one.peer) in self._cut:
+            return False
+        ends = ((one, other), (other, one))
+        return all(own.address == self.routers.source_address(own.peer, far.peer) for own, far in ends)
+
+    def _greet(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
+        """`key` has a connection to `peer`, which lets it in or refuses it."""
+        if why := self.refusal(key, peer):
+            refused = LinkRefused(peer, address, "TICKET_REVOKED", why)
+            self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refused))
+        else:
+            self._connect(key, peer, route)
+
+    def _connect(self, key: bytes, peer: bytes, route: Route) -> None:
         """Open a link, after closing older ones of the two hosts. LinkUp comes to the listening host first."""
         here, there = self._hosts[key], self._hosts[peer]
         ours, theirs = here.links.get(peer), there.links.get(key)
@@ -293,7 +345,9 @@ class Network:
         border = [self._between_regions] if is_far else []
         here.meters[peer] = [LinkMeter(ledger, dialed=True, now=now) for ledger in (here.ledger, *border)]
         there.meters[key] = [LinkMeter(ledger, dialed=False, now=now) for ledger in (there.ledger, *border)]
-        up_here, up_there = LinkUp(key, False, here.address), LinkUp(peer, True, there.address)
+        far_end = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
+        up_here = LinkUp(key, False, here.address, route=route, seen=self.routers.source_address(key, peer))
+        up_there = LinkUp(peer, True, there.address, route=route, seen=far_end(peer, key))
         self._carry(link, key, peer, lambda: self._hosts[peer].deliver(up_here), size=HANDSHAKE_DIALER_BYTES)
         self._carry(link, peer, key, lambda: self._hosts[key].deliver(up_there), size=HANDSHAKE_LISTENER_BYTES)
         if self.model.link_life_s < math.inf:
@@ -407,8 +461,7 @@ class SimTransport:
         self._network.dial(self.key, peer, address, connect_s)
 
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
-        if dials:
-            self._network.dial(self.key, peer, address)
+        self._network.punch(self.key, Punch(peer, address, dials))
 
     def try_address(self, peer: bytes, address: str) -> None:
         self._network.try_address(self.key, peer, address)

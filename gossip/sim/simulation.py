@@ -34,6 +34,7 @@ from gossip.runs.result import add_up, keep_best_if_apart, mean_model
 from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers
 from gossip.sim.conditions import Conditions, Partition
 from gossip.sim.machine import Machine, Timing
+from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm
 from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS, Training
@@ -286,8 +287,8 @@ class Simulation:
         self.stories[name] = NodeHistory(name, shard, self.swarm.world.now())
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
-        if rng.random() < conditions.unreachable and len(self.stories) > 1:
-            self.swarm.network.shut(key, self.swarm.address_of(name))
+        if (router := conditions.router(rng)) != Router.NONE and len(self.stories) > 1:
+            self.swarm.network.routers.put(key, router)
             self._unreachable[name] = None
         pace = self._paces[name] = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4))

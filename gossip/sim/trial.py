@@ -20,10 +20,12 @@ import numpy as np
 
 from gossip.errors import InvariantError
 from gossip.protocol.interface.messages import Phase, State
+from gossip.sim.conditions import Conditions
 from gossip.sim.exchange_audit import AuditedWorkers, ExchangeAudit, require
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import NetworkModel, Place
 from gossip.sim.quadratic import Quadratic, quadratic_data
+from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
@@ -36,6 +38,7 @@ CAP_OVER_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # from the last fault to a swarm that has recovered, at most
 NEAR = 0.3  # largest distance from the mean model, relative to that model's norm
 STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16  # at most. Per parameter: x, momentum, and x as last mixed
+ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
 STORY_EVENTS = 8  # of each node, in the report of a failure
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
 KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
@@ -134,8 +137,8 @@ class _Trial:
         key = swarm.key_of(name)
         self._names[key] = name
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
-        if there and rng.random() < 0.3:
-            swarm.network.shut(key, swarm.address_of(name))
+        if there and (router := ROUTERS.router(rng)) != Router.NONE:
+            swarm.network.routers.put(key, router)
             self._unreachable[name] = None
         cap = {"upload_bytes_per_s": CAP_BYTES_PER_S} if rng.random() < 0.25 else {}
         pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=DIM // 2, **cap)

@@ -54,6 +54,7 @@ updates = st.builds(
     status=statuses,
 )
 few = st.lists(updates, max_size=msg.UPDATES_MAX).map(tuple)
+neighbours = st.lists(keys, max_size=msg.NEIGHBOURS_MAX).map(tuple)
 all_messages = st.one_of(
     st.builds(msg.Ping, number=numbers, updates=few),
     st.builds(msg.PingRequest, number=numbers, target=keys, updates=few),
@@ -99,6 +100,10 @@ all_messages = st.one_of(
             max_size=9,
         ).map(tuple),
     ),
+    st.builds(msg.NeighboursRequest),
+    st.builds(msg.Neighbours, members=neighbours, at_your_ip=neighbours),
+    st.builds(msg.IntroductionRequest, peer=keys),
+    st.builds(msg.Introduction, peer=keys, address=st.text(plain, max_size=128), dials=st.booleans()),
     st.builds(msg.ThanksRequest),
     st.builds(
         msg.Thanks,

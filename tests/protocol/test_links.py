@@ -8,9 +8,11 @@ import random
 import pytest
 
 from gossip.protocol.connections.links import CHECK_EVERY_S, GRACE_S, LINKS_MAX, LINKS_WANTED, RETRY_MAX_S, Links
+from gossip.protocol.connections.room import LINKS_HARD_MAX
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Parting, Phase, State, Status, Update
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S
+from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkUp
 from gossip.protocol.members.membership import Membership
 
 ME = b"m" * 32
@@ -26,8 +28,9 @@ def links() -> Links:
     return Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
 
 
-def learn(links: Links, *keys: bytes, state: State = State.ALIVE, address: str = "x:1") -> None:
-    links._membership.on_updates(b"?" * 32, [Update(k, address, 0, state, Status()) for k in keys], 0.0)
+def learn(links: Links, *keys: bytes, state: State = State.ALIVE, address: str = "x:1", linked: int = 8) -> None:
+    status = Status(links=linked)
+    links._membership.on_updates(b"?" * 32, [Update(k, address, 0, state, status) for k in keys], 0.0)
 
 
 def bury(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
@@ -39,6 +42,10 @@ def bury(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
 
 def dialed(effects: list[ev.Effect]) -> list[bytes]:
     return [effect.peer for effect in effects if isinstance(effect, ev.Dial)]
+
+
+def hung_up(effects: list[ev.Effect]) -> list[bytes]:
+    return [effect.peer for effect in effects if isinstance(effect, ev.HangUp)]
 
 
 def play(links: Links, seconds: float, start: float = 0.0) -> list[tuple[float, bytes]]:
@@ -62,7 +69,7 @@ def test_a_node_dials_until_it_has_enough(links: Links) -> None:
 def test_of_two_the_lower_key_dials(links: Links) -> None:
     """Else every pair of a small swarm opens two connections; but nobody waits for ever, or with hardly a link."""
     for number in (1, 2):
-        links.on_link_up(key(number), True, 0.0)
+        links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     learn(links, lower := b"a" * 32)
     assert dialed(links.on_tick(0.0)) == []
     assert dialed(links.on_tick(GRACE_S)) == [lower]
@@ -103,9 +110,10 @@ def test_many_dead_cost_no_storm(links: Links) -> None:
 
 def test_a_link_is_parted_from_politely(links: Links) -> None:
     """The other end would take a link that breaks unannounced for a crash."""
+    learn(links, *map(key, range(100)))
     for number in range(LINKS_MAX):
-        links.on_link_up(key(number), False, float(number))
-    effects = links.on_link_up(key(99), False, 50.0)
+        links.on_link_up(LinkUp(key(number), False, ""), float(number))
+    effects = links.on_link_up(LinkUp(key(99), False, ""), 50.0)
     assert effects[-2:] == [ev.Send(key(0), Parting()), ev.HangUp(key(0))], "the oldest goes"
     assert len(links.up) == LINKS_MAX
     assert not links.is_surprise(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
@@ -113,12 +121,12 @@ def test_a_link_is_parted_from_politely(links: Links) -> None:
 
 def test_an_announced_end_is_no_surprise(links: Links) -> None:
     """Said by the peer: it has enough links, and is well. A new link is a new promise."""
-    links.on_link_up(key(1), True, 0.0)
+    links.on_link_up(LinkUp(key(1), True, ""), 0.0)
     assert links.is_surprise(key(1))
     links.on_parting(key(1))
     assert not links.is_surprise(key(1))
     assert links.on_link_down(key(1), 1.0, "lost")
-    links.on_link_up(key(1), True, 2.0)
+    links.on_link_up(LinkUp(key(1), True, ""), 2.0)
     assert links.is_surprise(key(1))
 
 
@@ -128,13 +136,13 @@ def test_links_are_rotated_where_there_are_others(links: Links) -> None:
     parted = 0
     for check in range(240):
         now = check * CHECK_EVERY_S
-        for effect in links.on_tick(now):
-            if isinstance(effect, ev.Dial):
-                links.on_link_up(effect.peer, True, now)
-            elif isinstance(effect, ev.HangUp):
+        effects = links.on_tick(now)
+        assert not hung_up(effects), "not before the replacement is up"
+        for peer in dialed(effects):
+            for old in hung_up(links.on_link_up(LinkUp(peer, True, ""), now)):
                 parted += 1
-                links.on_link_down(effect.peer, now, "hung up")
-        assert now < 1 or LINKS_WANTED - 1 <= len(links.up) <= LINKS_MAX
+                links.on_link_down(old, now, "hung up")
+        assert len(links.up) == LINKS_WANTED
     assert 3 <= parted <= 8
 
 
@@ -145,23 +153,24 @@ def test_a_small_swarm_rotates_nothing(links: Links) -> None:
         effects = links.on_tick(check * CHECK_EVERY_S)
         assert not any(isinstance(effect, ev.HangUp) for effect in effects)
         for peer in dialed(effects):
-            links.on_link_up(peer, True, check * CHECK_EVERY_S)
+            links.on_link_up(LinkUp(peer, True, ""), check * CHECK_EVERY_S)
 
 
 def test_a_storm_of_newcomers_pushes_out_neither_training_nor_a_transfer(links: Links) -> None:
     """Links to the trained and those a state travels over stay; a newcomer who is not served makes room."""
-    trained, served = key(0), key(1)
-    links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING))], 0.0)
+    trained, served, status = key(0), key(1), Status(1, Phase.TRAINING, links=8)
+    links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], 0.0)
+    learn(links, *map(key, range(1, 60)))
     links.spared = lambda: [served]
     for number in range(60):
-        links.on_link_up(key(number), False, float(number))
+        links.on_link_up(LinkUp(key(number), False, ""), float(number))
     assert len(links.up) == LINKS_MAX and trained in links.up and served in links.up
 
 
 def test_who_is_needed_now_is_dialed_beyond_the_wanted_links(links: Links) -> None:
     """A joiner whose donors are busy does not wait for its links to rotate; after a failure the back-off holds."""
     for number in range(LINKS_WANTED):
-        links.on_link_up(key(number), True, 0.0)
+        links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     learn(links, needed := b"a" * 32)
     assert dialed(links.on_tick(0.0)) == []
     assert dialed(links.seek([needed], 0.0)) == [needed] and links.seek([needed], 0.0) == []
@@ -204,8 +213,37 @@ def test_the_same_refusal_is_told_once(links: Links) -> None:
 def test_a_seed_that_left_is_looked_for_again(links: Links) -> None:
     """It may be started again, and ours may be the only address it is known under: every few minutes."""
     links.dial_seed(key(1), "x:1")
-    links.on_link_up(key(1), True, 0.0)
+    links.on_link_up(LinkUp(key(1), True, ""), 0.0)
     learn(links, key(1), state=State.LEFT)
     links.on_link_down(key(1), 1.0, "it left")
     times = [now for now, _ in play(links, 1_200, start=1.0)]
     assert 3 <= len(times) <= 14
+
+
+def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
+    """It may have no way to another member, and would be taken for dead. It goes once the peer has found others."""
+    learn(links, *map(key, range(40)), address="", linked=1)
+    for number in range(40):
+        assert not hung_up(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
+    assert not hung_up(links.on_tick(100.0))
+    for number in range(10, 40):
+        links._membership.members[key(number)].status = Status(links=8)
+    assert hung_up(links.on_tick(101.0)) == [key(number) for number in range(10, 40 - LINKS_MAX)]
+
+
+def test_links_have_a_hard_limit(links: Links) -> None:
+    """Each costs memory. Those that join the dependent peers to the rest of the swarm stay."""
+    well_linked = list(map(key, range(LINKS_WANTED)))
+    learn(links, *well_linked)
+    learn(links, *map(key, range(LINKS_WANTED, 200)), address="", linked=1)
+    for number in range(200):
+        links.on_link_up(LinkUp(key(number), False, ""), float(number))
+    assert len(links.up) == LINKS_HARD_MAX and {*well_linked, key(199)} <= links.up.keys()
+
+
+def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> None:
+    """A call, a punch and a relay take longer than a connection."""
+    learn(links, key(1), address=f"a:1,{through('point:7701')}")
+    assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
+    links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
+    assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), through("point:7701"), DIAL_PATIENCE_S)]

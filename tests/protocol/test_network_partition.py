@@ -13,6 +13,7 @@ from gossip.protocol.connections.links import CHECK_EVERY_S, CONNECT_QUICKLY_S, 
 from gossip.protocol.connections.network_partition import PATIENCE_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import State
+from gossip.protocol.interface.wire_events import LinkUp
 from gossip.protocol.members.membership import Membership
 
 
@@ -79,7 +80,7 @@ def test_who_comes_back_is_dialed_no_more(links: Links) -> None:
     learn(links, key(4), address="")
     bury(links, key(1), key(2), now=1.0)
     play(links, 5, start=1.0)
-    effects = links.on_link_up(key(1), True, 6.0)
+    effects = links.on_link_up(LinkUp(key(1), True, ""), 6.0)
     assert any(isinstance(effect, ev.Send) for effect in effects)
     links._membership.members[key(1)].state = State.ALIVE
     assert {peer for _, peer in play(links, 5, start=6.0)} == {key(2)}

@@ -7,6 +7,9 @@ addresses, not sockets: dialing is an effect, and a link exists once LinkUp has 
 A link that is closed on purpose is announced first (Parting), because one that ends unannounced is taken for a crash.
 Lost peers, that is seeds and members declared dead, are dialed again without end, with exponential back-off. Members
 that were lost together are dialed twice a second for ten minutes (network_partition.py).
+
+A member that cannot be dialed is reached by an introduction (introductions.py). It is dialed through a meeting point
+only if that fails, because the meeting point may have to relay the link.
 """
 
 from __future__ import annotations
@@ -16,24 +19,26 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from gossip.protocol.connections.duplicate_keys import DuplicateKeys
+from gossip.protocol.connections.introductions import IntroductionMessage, Introductions
 from gossip.protocol.connections.network_partition import NetworkPartition
 from gossip.protocol.connections.reachability import Reachability
+from gossip.protocol.connections.room import LINKS_FEW, LINKS_MAX, LINKS_WANTED, closable, depends_on_us, surplus
 from gossip.protocol.connections.split_detection import SplitDetection
+from gossip.protocol.connections.targets import is_private
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
-from gossip.protocol.interface.messages import MembersRequest, Parting, State, Update
-from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, ShutOut
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
+from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, LinkUp, ShutOut
+from gossip.protocol.members.membership import Member, Membership
 
-LINKS_WANTED = 8
-LINKS_MAX = 16
+__all__ = ["LINKS_MAX", "LINKS_WANTED", "Links"]
+
 ROTATE_EVERY_S = 30.0  # on average
 CHECK_EVERY_S = 0.5  # time between two checks whether to dial or to close a link
 # Of two nodes that can reach each other, the one with the lower key dials; the other waits this long before it dials
 # too. Without that rule every pair of a small swarm opens two connections. A node with fewer than LINKS_FEW links does
 # not wait: a newcomer needs a second donor.
 GRACE_S = 2.0
-LINKS_FEW = 2
 ASKED = 64  # candidates for a dial, drawn at random from a larger swarm's members
 # Wait before a peer is dialed again after a failure: doubles each time, up to the maximum.
 RETRY_FIRST_S = 0.5
@@ -76,12 +81,17 @@ class Links:
         self._routes: dict[bytes, Route] = {}  # of open links
         self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
-        self._dialing: dict[bytes, str] = {}
+        self._dialing: dict[bytes, str] = {}  # peer -> the address being dialed
         self._retry: dict[bytes, _Retry] = {}
         self._partition = NetworkPartition(membership)
         self._duplicate_keys = DuplicateKeys()
         self._split_detection = SplitDetection(membership)
         self.reachability = Reachability(membership, rng)
+        self.introductions = Introductions(membership, rng, lambda: self.reachability.addresses)
+        self._failed: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
+        self._full_until: dict[bytes, float] = {}  # peers that have closed our link to make room
+        self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old one
+        self._rotates_by_introduction = False  # a replacement is still to be asked for
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
         self._rotate_at: float | None = None
         self._next_check_at = 0.0
@@ -114,32 +124,49 @@ class Links:
         return [] if peer in self.up or peer in self._dialing else [self._dial(peer, address)]
 
     def seek(self, peers: Iterable[bytes], now: float) -> list[Effect]:
-        """Dial members that are needed now, such as donors, even beyond LINKS_WANTED. Back-off after failures holds."""
+        """Link to members that are needed now, such as donors, even beyond LINKS_WANTED. Back-off still holds."""
         effects: list[Effect] = []
         for peer in peers:
-            address, retry = self._membership.members[peer].address, self._retry.get(peer)
+            member, retry = self._membership.members[peer], self._retry.get(peer)
+            if self._needs_introduction(peer):
+                effects += self.introductions.ask_for_lists(now)
+                effects += self.introductions.ask_for(peer, now)
+            address = self._addresses(member, now)
             may_dial = retry is None or retry.wait_s == RETRY_FIRST_S or now >= retry.not_before
-            if address and may_dial and peer not in self.up and peer not in self._dialing:
+            if address and may_dial and self._may_be_dialed(peer):
                 effects.append(self._dial(peer, address))
         return effects
 
-    def on_link_up(
-        self, peer: bytes, dialed: bool, now: float, address: str = "", route: Route = Route.DIALED
-    ) -> list[Effect]:
-        """address: where the peer was dialed, or where it says that it listens."""
+    def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
+        peer = link.peer
         self._dialing.pop(peer, None)
         self._parting.pop(peer, None)
         self._retry.pop(peer, None)
+        if link.route == Route.DIALED:
+            self._failed.pop(peer, None)
         self._logged_refusals = {place: logged for place, logged in self._logged_refusals.items() if place[0] != peer}
         if peer in self.up:
             return []
-        self.up[peer], self._routes[peer] = now, route
-        effects: list[Effect] = [Emit("link_up", {"peer": peer.hex()[:8], "dialed": dialed, "route": route.value})]
-        effects += self.reachability.on_link_up(peer, dialed, address, now)
+        self.up[peer], self._routes[peer] = now, link.route
+        fields = {"peer": peer.hex()[:8], "dialed": link.dialed, "route": link.route.value}
+        effects: list[Effect] = [Emit("link_up", fields), *self.reachability.on_link_up(link, now)]
+        introducer = self.introductions.on_link_up(link)
         member = self._membership.members.get(peer)
         if member is not None and member.state == State.DEAD:
             effects.append(Send(peer, MembersRequest()))  # a partition may have ended: who else is on its side?
-        return effects + self._drop_oldest(keep=peer) if len(self.up) > LINKS_MAX else effects
+        if peer == self._replacement:
+            effects += self._end_rotation(peer, introducer)
+        return effects + self._make_room(peer)
+
+    def on_introduction(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
+        if isinstance(message, Neighbours):
+            self.check_soon(now)
+        return self.introductions.on_message(peer, message, now)
+
+    def on_moved(self, address: str, now: float) -> list[Effect]:
+        """This machine has other addresses."""
+        self.introductions.on_moved()
+        return self.reachability.on_moved(address, now)
 
     def on_parting(self, peer: bytes) -> list[Effect]:
         """`peer` announces that it will close our link: that is no crash."""
@@ -148,9 +175,12 @@ class Links:
         return []
 
     def on_link_down(self, peer: bytes, now: float, reason: str) -> list[Effect]:
+        if peer in self._parting and peer in self._membership.members:
+            self._full_until[peer] = now + RETRY_MAX_S
         self._parting.pop(peer, None)
         self._dialing.pop(peer, None)
         self._routes.pop(peer, None)
+        self.introductions.on_link_down(peer)
         self.reachability.on_link_down(peer)
         if self.up.pop(peer, None) is None:
             return []
@@ -163,8 +193,11 @@ class Links:
         return peer in self.up and peer not in self._parting
 
     def on_link_refused(self, peer: bytes, address: str, code: str, reason: str, now: float) -> list[Effect]:
-        if self._dialing.pop(peer, None) is not None:
+        if self.introductions.is_punching(peer, address) and self._dialing.get(peer) != address:
+            return self.introductions.on_failed(peer, now)
+        if (dialed := self._dialing.pop(peer, None)) is not None:
             self._back_off(peer, now)
+            self._failed.setdefault(peer, set()).add(dialed)
         logged = self._logged_refusals.get((peer, address))
         if logged is not None and logged.code == code and now < logged.at + TELL_REFUSAL_AGAIN_S:
             logged.repeats += 1  # lost peers are dialed without end: one line in the log is enough
@@ -182,15 +215,15 @@ class Links:
         if now < self._next_check_at:
             return []
         self._next_check_at = now + CHECK_EVERY_S
-        missing = max(0, LINKS_WANTED - len(self.up) - len(self._dialing))
+        missing = max(0, LINKS_WANTED - self._useful_links())
         shall_rotate = self._rotate_at is not None and now >= self._rotate_at
-        effects: list[Effect] = []
-        if missing or shall_rotate:
-            candidates = self._due(((m.key, m.address) for m in self._membership.panel(ASKED) if m.is_alive), now)
-            effects += [self._dial(peer, address) for peer, address in candidates[:missing]]
-            if shall_rotate:
-                effects += self._rotate(candidates[missing:])
-                self._forget_unknown()
+        effects = self.introductions.on_tick(now) + self._make_room()
+        if missing > len(self._dialing) or shall_rotate:
+            effects += self._dial_some(missing, shall_rotate, now)
+        elif missing or self._rotates_by_introduction:
+            effects += self._ask_for_introductions(missing, now)
+        if shall_rotate:
+            self._forget_unknown()
         if self._rotate_at is None or shall_rotate:
             self._rotate_at = now + ROTATE_EVERY_S * self._rng.uniform(0.5, 1.5)
         effects += (
@@ -208,6 +241,7 @@ class Links:
         """Announce the end of our link and close it, so that the peer does not suspect us of a crash."""
         if self.up.pop(peer, None) is None:
             return []
+        self.introductions.on_link_down(peer)
         note = Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})
         return [note, Send(peer, Parting()), HangUp(peer)]
 
@@ -217,12 +251,65 @@ class Links:
 
     # -- Decisions -----------------------------------------------------------------------------------
 
+    def _useful_links(self) -> int:
+        """Our links, without those to peers that only we connect to the swarm."""
+        linked = map(self._membership.members.get, self.up)
+        return sum(member is None or not depends_on_us(member) or bool(_direct(member.address)) for member in linked)
+
+    def _dial_some(self, missing: int, shall_rotate: bool, now: float) -> list[Effect]:
+        """Dial random members, and ask for introductions beside that: most dials to home addresses fail."""
+        effects = self._ask_for_introductions(missing, now)
+        panel = [member for member in self._membership.panel(ASKED) if member.is_alive]
+        hidden = sum(self._needs_introduction(member.key) for member in panel)
+        # Where few can be dialed, those are soon full. If all came back at once, they would push each other out.
+        is_patient = hidden > 0 and len(self.up) >= LINKS_FEW
+        able = [m for m in panel if not (is_patient and now < self._full_until.get(m.key, now))]
+        may_relay = missing > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
+        candidates = self._due(((m.key, self._addresses(m, now, may_relay)) for m in able), now)
+        if listed := self.introductions.listed():  # these first: if the dial fails, they can be introduced
+            candidates.sort(key=lambda each: (self._needs_introduction(each[0]), each[0] not in listed))
+        count = max(0, missing - len(self._dialing))
+        effects += [self._dial(peer, address) for peer, address in candidates[:count]]
+        return effects + self._begin_rotation(candidates[count:], hidden) if shall_rotate else effects
+
+    def _ask_for_introductions(self, missing: int, now: float) -> list[Effect]:
+        introductions = self.introductions
+        count = max(missing - introductions.under_way, self._rotates_by_introduction)
+        if not count or not any(self._needs_introduction(member.key) for member in self._membership.members.alive()):
+            return []
+        effects = introductions.ask_for_lists(now)
+        for peer in introductions.draw(self._needs_introduction, now)[:count]:
+            request = introductions.ask_for(peer, now)
+            if request and self._rotates_by_introduction:
+                self._rotates_by_introduction, self._replacement = False, peer
+            effects += request
+        return effects
+
+    def _needs_introduction(self, peer: bytes) -> bool:
+        """Is it a living member without a link to us, and without an address at which a dial is likely to work?"""
+        member = self._membership.members[peer]
+        if member.state != State.ALIVE or peer in self.up:
+            return False
+        untried = [address for address in _direct(member.address) if address not in self._failed.get(peer, ())]
+        return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
+
+    def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
+        """Where to dial a living member. Its meeting points are left out while an introduction may still come."""
+        is_beside = member.first_address and self.introductions.shares_our_router(member.key)
+        addresses = member.first_address if is_beside else member.address
+        direct = ",".join(_direct(addresses))
+        if direct == addresses or (may_relay and not self.introductions.may_reach(member.key, now)):
+            return addresses
+        return direct
+
     def _dial(self, peer: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> Effect:
         """Dial one of the comma-separated addresses, after each refusal the next. connect_s: if there is only one."""
         choices = addresses.split(",")
         failures = self._retry[peer].failures if peer in self._retry else 0
         address = choices[failures % len(choices)]
-        self._dialing[peer] = addresses
+        self._dialing[peer] = address
+        if meeting_point_of(address):
+            return Dial(peer, address, DIAL_PATIENCE_S)
         return Dial(peer, address, CONNECT_QUICKLY_S if len(choices) > 1 else connect_s)
 
     def _lost(self) -> list[tuple[bytes, str]]:
@@ -236,7 +323,8 @@ class Links:
         return [(peer, address) for peer, address in known if address and self._may_be_dialed(peer)]
 
     def _may_be_dialed(self, peer: bytes) -> bool:
-        return peer not in self.up and peer not in self._dialing and peer not in self._membership.banned
+        is_under_way = peer in self._dialing or self.introductions.is_under_way(peer)
+        return peer not in self.up and not is_under_way and peer not in self._membership.banned
 
     def _due(self, known: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
         """The peers without a link whose wait is over, in random order."""
@@ -277,21 +365,45 @@ class Links:
         """Drop the back-off of peers that are no longer in the member table."""
         members = self._membership.members
         self._retry = {p: retry for p, retry in self._retry.items() if p in members or p in self._seeds}
+        self._full_until = {p: until for p, until in self._full_until.items() if p in members}
+        known = {p: {*members[p].address.split(",")} for p in self._failed if p in members}
+        self._failed = {p: self._failed[p] & addresses for p, addresses in known.items()}
 
-    def _rotate(self, fresh: list[tuple[bytes, str]]) -> list[Effect]:
-        """Replace the oldest link by a new one, where there are more members than links."""
-        if not fresh or len(self.up) < LINKS_WANTED:
-            return []
-        return [*self._drop_oldest(), self._dial(*fresh[0])]
+    def _begin_rotation(self, fresh: list[tuple[bytes, str]], hidden: int) -> list[Effect]:
+        """Open a link in place of an old one, where there are more members than links.
 
-    def _drop_oldest(self, keep: bytes | None = None) -> list[Effect]:
-        """Close the oldest link to a peer without a trained model, else the oldest of all; never a spared one.
-
-        A burst of newcomers would otherwise push out links that training needs, and each other before any is served.
+        fresh: candidates for a dial. hidden: how many of the members drawn need an introduction.
         """
-        spared, members = self.spared(), self._membership.members
+        self._replacement, self._rotates_by_introduction = None, False
+        if len(self.up) < LINKS_WANTED:
+            return []
+        fresh = [(peer, address) for peer, address in fresh if not self._needs_introduction(peer)]
+        if hidden and self._rng.random() * (hidden + len(fresh)) < hidden:
+            self._rotates_by_introduction = True
+        elif fresh:
+            self._replacement = fresh[0][0]
+            return [self._dial(*fresh[0])]
+        return []
 
-        def priority(peer: bytes) -> tuple[bool, float, bytes]:
-            return peer in members and is_trained(members[peer]), self.up[peer], peer
+    def _end_rotation(self, replacement: bytes, introducer: bytes | None) -> list[Effect]:
+        """The replacement is up: close the oldest link, or that to the introducer.
 
-        return self.hang_up(min((p for p in self.up if p != keep and p not in spared), key=priority), "rotated")
+        The introducer stays two links away. Keeping its link would add a triangle each time, and models mix slowly
+        in a graph of tight groups.
+        """
+        self._replacement = None
+        able = closable(self.up, self._membership.members, [replacement, *self.spared()])
+        if not able or self._useful_links() <= LINKS_WANTED:
+            return []
+        return self.hang_up(introducer if introducer is not None and introducer in able else able[0], "rotated")
+
+    def _make_room(self, *newest: bytes) -> list[Effect]:
+        if len(self.up) <= LINKS_MAX:
+            return []
+        closed = surplus(self.up, self._membership.members, [*newest, *self.spared()])
+        return [effect for peer in closed for effect in self.hang_up(peer, "rotated")]
+
+
+def _direct(addresses: str) -> list[str]:
+    """Those of the comma-separated addresses that lead through no meeting point."""
+    return [address for address in addresses.split(",") if address and not meeting_point_of(address)]

@@ -2,7 +2,8 @@
 
 Our own addresses: each is tested once, a while after the first link, unless a peer has dialed us there in the meantime.
 When two members cannot reach it (or one member twice, if there is no other), it is no longer advertised, so that nobody
-wastes a dial. It is tested again every ten minutes. A node with no address left only dials out.
+wastes a dial. It is tested again every ten minutes. A node with no address left only dials out, and
+is introduced to others. An address through a meeting point is never tested, and so never withdrawn.
 
 Addresses of others: a member can only have its own addresses tested, a few times a minute, so that nobody can use this
 node to dial a third party. An address that a member calls its own may also lead back to us. Therefore loopback and
@@ -11,16 +12,17 @@ link-local addresses are tried only if this node has one itself. The answer is y
 
 from __future__ import annotations
 
-import ipaddress
 import math
 import random
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from gossip.protocol.connections.targets import is_forbidden
 from gossip.protocol.interface.events import Effect, Emit, Send, TryAddress
 from gossip.protocol.interface.messages import DialBack, DialBackRequest
-from gossip.protocol.interface.wire_events import AddressTried
+from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.wire_events import AddressTried, LinkUp
 from gossip.protocol.members.membership import Membership
 
 FIRST_TEST_S = 5.0  # from the first link to the first test: by then some peer has usually dialed us
@@ -32,6 +34,8 @@ TRIALS_MAX = 4  # attempts for others under way at once
 TRIALS_PER_PEER_MAX = 8  # within TRIALS_WITHIN_S
 TRIALS_WITHIN_S = 60.0
 TRIALS_REMEMBERED_MAX = 256
+USUAL_PORT = 7700  # advised in place of a port that the system has chosen, which changes with every start
+CHOSEN_PORTS_FROM = 32_768
 INCONCLUSIVE = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
 
 
@@ -51,8 +55,9 @@ class Reachability:
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
-        self._tests = {address: _AddressTest() for address in _split(membership.address)}  # by our addresses
+        self._tests = {address: _test_of(address) for address in _split(membership.address)}  # by our addresses
         self._links: dict[bytes, str | None] = {}  # peer -> addresses in its hello; None where we dialed it
+        self._has_punched = False
         self._trials: dict[tuple[bytes, str], float] = {}  # attempts for others: (peer, address) -> deadline
         self._tried: deque[tuple[bytes, float]] = deque(maxlen=TRIALS_REMEMBERED_MAX)  # (peer, when) of recent ones
 
@@ -61,12 +66,14 @@ class Reachability:
         """All that this machine calls its own, whether or not others can reach it there."""
         return ",".join(self._tests)
 
-    def on_link_up(self, peer: bytes, dialed: bool, address: str, now: float) -> list[Effect]:
-        """address: where the peer was dialed, or where its hello says that it listens."""
-        self._links[peer] = None if dialed else address
-        if not dialed and len(self._tests) == 1:
-            ((own_address, test),) = self._tests.items()
-            return self._conclude(own_address, test, "", now) if test.code != "" else []
+    def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
+        """A peer that has dialed our only listening address has tested it. A punched or relayed link proves nothing."""
+        self._links[link.peer] = None if link.dialed else link.address
+        self._has_punched |= link.route == Route.PUNCHED
+        own = [address for address in self._tests if not meeting_point_of(address)]
+        if not link.dialed and link.route == Route.DIALED and len(own) == 1:
+            test = self._tests[own[0]]
+            return self._conclude(own[0], test, "", now) if test.code != "" else []
         for test in self._tests.values():
             if test.code is None:
                 test.next_at = min(test.next_at, now + FIRST_TEST_S)
@@ -76,7 +83,7 @@ class Reachability:
         """This machine has other addresses: advertise them, and have those tested that are new."""
         before, self._tests = self._tests, {}
         for each in _split(address):
-            self._tests[each] = before.get(each) or _AddressTest(now + FIRST_TEST_S)
+            self._tests[each] = before.get(each) or _test_of(each, now + FIRST_TEST_S)
         left = self._reachable()
         self._membership.set_address(left)
         return [Emit("address_changed", {"address": address, "was": ",".join(before), "advertised": left})]
@@ -135,7 +142,7 @@ class Reachability:
         left = self._reachable()
         if left != self._membership.address:
             self._membership.set_address(left)
-        advice = "" if not code or left or is_known else _advice(address, code)
+        advice = "" if not code or left or is_known or self._has_punched else _advice(address, code)
         return [Emit("reachability", {"address": address, "code": code, "advertised": left, "advice": advice})]
 
     def _reachable(self) -> str:
@@ -165,7 +172,7 @@ class Reachability:
         own = [*_split(member.address if member is not None else ""), *_split(self._links.get(peer) or "")]
         if address not in own:
             return "NOT_YOURS"
-        if _is_local(address) and not any(map(_is_local, self._tests)):
+        if meeting_point_of(address) or is_forbidden(address, self.addresses):
             return "CANNOT_DIAL"
         recent = sum(asker == peer and now - at < TRIALS_WITHIN_S for asker, at in self._tried)
         return "BUSY" if len(self._trials) >= TRIALS_MAX or recent >= TRIALS_PER_PEER_MAX else ""
@@ -175,21 +182,16 @@ def _split(addresses: str) -> Iterable[str]:
     return addresses.split(",") if addresses else ()
 
 
-def _is_local(address: str) -> bool:
-    """Is HOST:PORT loopback, link-local or unspecified? Names other than localhost are looked up elsewhere."""
-    host = address.rpartition(":")[0].strip("[]").partition("%")[0].rstrip(".").lower()
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost" or host.endswith(".localhost")
-    ip = getattr(ip, "ipv4_mapped", None) or ip
-    return ip.is_loopback or ip.is_link_local or ip.is_unspecified
+def _test_of(address: str, first_at: float = math.inf) -> _AddressTest:
+    return _AddressTest(code="") if meeting_point_of(address) else _AddressTest(first_at)
 
 
 def _advice(address: str, code: str) -> str:
     port = address.rpartition(":")[2]
+    fixed = port if port.isdigit() and int(port) < CHOSEN_PORTS_FROM else USUAL_PORT
     return (
-        f"nobody can reach this node at {address} ({code}): it takes part over the links it dials itself; to be dialed "
-        f"too: forward TCP port {port} to this machine or pass --advertise HOST:PORT; "
+        f"others cannot dial this node at {address} ({code}): it takes part all the same, over links that it opens "
+        "itself; to let newcomers join through it, pass --open-port or --meet HOST:PORT, or forward TCP port "
+        f"{fixed} to this machine and pass --listen {fixed} --advertise HOST:{fixed}; "
         "--advertise none stops this message"
     )

@@ -39,6 +39,7 @@ HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of t
 NAME_CHARS_MAX = 40  # of the name that a person chooses
 VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
 GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
+NEIGHBOURS_MAX = 32  # in each list of a Neighbours message
 MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
 E = TypeVar("E", bound=enum.Enum)
 
@@ -79,6 +80,7 @@ class Feature(enum.IntEnum):
 
     IGNORES_UNKNOWN = 0  # fields and kinds of messages that it does not know
     LISTS_GREETINGS = 1  # it answers a GreetingsRequest
+    INTRODUCES = 2  # it makes introductions, and follows them
 
 
 FEATURES = sum(1 << feature for feature in Feature)  # those of this version
@@ -450,6 +452,47 @@ class DialBack:
         _require(len(self.code) <= 32 and self.code.isascii() and self.code.isprintable(), "not a code")
 
 
+@dataclass(frozen=True, slots=True)
+class NeighboursRequest:
+    """Asks to whom the receiver can introduce the sender. Answered by Neighbours."""
+
+
+@dataclass(frozen=True, slots=True)
+class Neighbours:
+    """Lists linked members to which the sender can introduce the receiver, and those that share the receiver's IP."""
+
+    members: tuple[bytes, ...] = ()
+    at_your_ip: tuple[bytes, ...] = ()
+
+    def __post_init__(self) -> None:
+        for keys in (self.members, self.at_your_ip):
+            _require(len(keys) <= NEIGHBOURS_MAX, f"more than {NEIGHBOURS_MAX} neighbours")
+            _require(all(len(key) == KEY_BYTES for key in keys), "a key has 32 bytes")
+
+
+@dataclass(frozen=True, slots=True)
+class IntroductionRequest:
+    """Asks for an introduction to `peer`. Answered by an Introduction to both, or by Neighbours without `peer`."""
+
+    peer: bytes
+
+    def __post_init__(self) -> None:
+        _require(len(self.peer) == KEY_BYTES, "a key has 32 bytes")
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """Tells the receiver to punch a link to `peer`, which the sender sees at `address` and has told the same."""
+
+    peer: bytes
+    address: str  # IP:PORT
+    dials: bool  # true for one of the two ends
+
+    def __post_init__(self) -> None:
+        _require(len(self.peer) == KEY_BYTES, "a key has 32 bytes")
+        _require_address(self.address)
+
+
 Message = (
     Ping
     | PingRequest
@@ -473,6 +516,10 @@ Message = (
     | Thanks
     | GreetingsRequest
     | Greetings
+    | NeighboursRequest
+    | Neighbours
+    | IntroductionRequest
+    | Introduction
     | Unknown
 )
 

@@ -27,6 +27,7 @@ class Member:
     report: Status | None = None  # the last status it sent to us itself; None once it has left before its run was over
     report_at: float = 0.0  # when that came
     has_trained: bool = False  # it has itself sent us a status with one of the phases in TRAINED
+    first_address: str = ""  # its addresses before it withdrew some: a member in the same home can still dial those
     told: Update | None = None  # the last result of `update`, reused until something changes
 
     def __post_init__(self) -> None:
@@ -37,6 +38,13 @@ class Member:
     def is_alive(self) -> bool:
         """Alive as far as we know; a suspect still counts as alive."""
         return self.state <= State.SUSPECT
+
+    def set_address(self, address: str) -> None:
+        """address: also "", where the member has found out that nobody can dial it."""
+        if address != self.address:
+            known = self.first_address or self.address
+            is_withdrawal = not address or set(address.split(",")) < set(known.split(","))
+            self.address, self.first_address = address, known if is_withdrawal else ""
 
     def hear(self, update: Update, now: float, first_hand: bool) -> bool:
         """Take a status that came from the member itself, or a later one through others. True if `status` changed."""

@@ -317,7 +317,7 @@ class Membership:
             return [self._ignored(update)]
         self.members.hear(member, update, now, first_hand)
         if first_hand or newer:
-            member.address = update.address  # also "": the member has found out that nobody can dial it
+            member.set_address(update.address)
         if update.incarnation == member.incarnation:
             return self._merge_state(member, update, now, first_hand)
         if not first_hand and not newer:

@@ -1,0 +1,295 @@
+"""Opens links between members that cannot dial each other: a common neighbour introduces them, and both punch.
+
+A node asks its neighbours whom they can introduce (`Neighbours`), and chooses among those, so the swarm's size does not
+matter. The introducer tells both ends the address from which it sees the other connect, and never one that it was told.
+Both then connect at once, which opens a way through most routers (TCP simultaneous open; Ford et al. 2005).
+
+An introduction makes its receiver connect to an address at another member's word. So the receiver follows only a few,
+by introducer and in all, and refuses the addresses that dial-back refuses. Which links are wanted is links.py's matter.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from gossip.protocol.connections.room import LINKS_FEW
+from gossip.protocol.connections.targets import Ip, ip_of, is_forbidden, is_numeric, is_private, scope_of
+from gossip.protocol.interface.events import Effect, Emit, Send
+from gossip.protocol.interface.messages import (
+    NEIGHBOURS_MAX,
+    Feature,
+    Introduction,
+    IntroductionRequest,
+    Neighbours,
+    NeighboursRequest,
+)
+from gossip.protocol.interface.routes import Route
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkUp, Punch
+from gossip.protocol.members.membership import Membership
+
+ANSWER_WITHIN_S = 2.0  # timeout of a request to a neighbour
+# Wait before a neighbour is asked for its list again, while links are wanted: doubles each time, up to the maximum.
+LIST_FIRST_S, LIST_MAX_S = 1.0, 30.0
+# Wait after a pair has failed: doubles each time, up to the maximum.
+RETRY_FIRST_S, RETRY_MAX_S = 5.0, 600.0
+ATTEMPTS_MAX = 4  # under way at once, of those that we have asked for
+# After so many failures in a row our own router is the likely cause, and we ask only once in the time that follows.
+FAILURES_IN_A_ROW, RARELY_S = 12, 30.0
+PUNCHES_MAX = 8  # under way at once
+# Introductions within LIMIT_S: followed from one introducer, followed in all, and made for one asker. A newcomer gets
+# all its links, 16 at most, through its first neighbour.
+FROM_ONE_MAX, FOLLOWED_MAX, FOR_ONE_MAX, LIMIT_S = 24, 48, 24, 60.0
+
+IntroductionMessage = NeighboursRequest | Neighbours | IntroductionRequest | Introduction
+
+
+@dataclass(slots=True)
+class _Neighbour:
+    """A peer with a direct link, which knows introductions."""
+
+    seen: str  # IP:PORT of its end of the link
+    ip: Ip
+    scope: tuple[bool, bool, bool]
+    listens_there: bool  # we have dialed it, so `seen` is not the port from which it connects
+    listed: tuple[bytes, ...] = ()  # members to which it can introduce us
+    at_our_ip: tuple[bytes, ...] = ()
+    answer_due_at: float = -math.inf  # of our request for its list, until it has come
+    ask_at: float = -math.inf
+    wait_s: float = LIST_FIRST_S
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """An introduction that we have asked for, or follow."""
+
+    introducer: bytes
+    until: float
+    is_ours: bool  # we have asked for it
+    address: str = ""  # where we punch; "" until the introduction has come
+
+
+class _Recent:
+    """Counts by peer what has happened within the last LIMIT_S."""
+
+    def __init__(self) -> None:
+        self._events: deque[tuple[float, bytes]] = deque()
+
+    def add(self, peer: bytes, now: float) -> None:
+        self._events.append((now, peer))
+
+    def count(self, now: float, peer: bytes | None = None) -> int:
+        while self._events and self._events[0][0] <= now - LIMIT_S:
+            self._events.popleft()
+        return len(self._events) if peer is None else sum(each == peer for _, each in self._events)
+
+
+class Introductions:
+    """Asks for introductions, makes them for neighbours, and follows them."""
+
+    def __init__(self, membership: Membership, rng: random.Random, own_addresses: Callable[[], str]) -> None:
+        self._membership = membership
+        self._rng = rng
+        self._own_addresses = own_addresses
+        self._linked: set[bytes] = set()
+        self._neighbours: dict[bytes, _Neighbour] = {}
+        self._attempts: dict[bytes, _Attempt] = {}
+        self._failed: dict[bytes, tuple[float, float]] = {}  # peer -> time of the next attempt, and the wait until then
+        self._failures_in_a_row = 0
+        self._ask_at = -math.inf
+        self._followed, self._made = _Recent(), _Recent()
+
+    # -- Queries -------------------------------------------------------------------------------------
+
+    @property
+    def under_way(self) -> int:
+        return len(self._attempts)
+
+    @property
+    def has_outside_neighbour(self) -> bool:
+        """Does the swarm reach beyond our private network? Then a member's private address is likely in another one."""
+        return not all(is_private(neighbour.seen) for neighbour in self._neighbours.values())
+
+    def is_under_way(self, peer: bytes) -> bool:
+        return peer in self._attempts
+
+    def is_punching(self, peer: bytes, address: str) -> bool:
+        return peer in self._attempts and self._attempts[peer].address == address
+
+    def listed(self) -> set[bytes]:
+        """Members to which some neighbour can introduce us."""
+        return {peer for neighbour in self._neighbours.values() for peer in neighbour.listed}
+
+    def shares_our_router(self, peer: bytes) -> bool:
+        """Does a neighbour see `peer` at our own IP address? Few routers let two such nodes punch."""
+        return any(peer in neighbour.at_our_ip for neighbour in self._neighbours.values())
+
+    def may_reach(self, peer: bytes, now: float) -> bool:
+        """Is an introduction to `peer` still to be expected? Not if one has failed, or no neighbour lists it."""
+        if peer in self._attempts:
+            return True
+        if peer in self._failed or now < self._ask_at:
+            return False
+        return any(peer in each.listed or now < each.answer_due_at for each in self._neighbours.values())
+
+    # -- Inputs --------------------------------------------------------------------------------------
+
+    def on_link_up(self, link: LinkUp) -> bytes | None:
+        """Returns the introducer, if an introduction to this peer was under way."""
+        self._linked.add(link.peer)
+        if link.greeting.supports(Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
+            listens_there = link.dialed and link.route == Route.DIALED
+            self._neighbours[link.peer] = _Neighbour(link.seen, ip, scope_of(link.seen), listens_there)
+        if link.route == Route.PUNCHED:
+            self._failed.pop(link.peer, None)
+            self._failures_in_a_row, self._ask_at = 0, -math.inf
+        attempt = self._attempts.pop(link.peer, None)
+        return None if attempt is None else attempt.introducer
+
+    def on_link_down(self, peer: bytes) -> None:
+        self._linked.discard(peer)
+        self._neighbours.pop(peer, None)
+
+    def on_moved(self) -> None:
+        """This machine is in another network, perhaps behind another router: earlier failures say nothing."""
+        self._failed.clear()
+        self._failures_in_a_row, self._ask_at = 0, -math.inf
+
+    def on_tick(self, now: float) -> list[Effect]:
+        overdue = [peer for peer, attempt in self._attempts.items() if now >= attempt.until]
+        return [effect for peer in overdue for effect in self.on_failed(peer, now)]
+
+    def on_failed(self, peer: bytes, now: float) -> list[Effect]:
+        """The attempt to reach `peer` has ended without a link: back off."""
+        attempt, members = self._attempts.pop(peer), self._membership.members
+        wait_s = min(RETRY_MAX_S, 2 * self._failed[peer][1]) if peer in self._failed else RETRY_FIRST_S
+        self._failed[peer] = now + wait_s, wait_s
+        self._failed = {each: failed for each, failed in self._failed.items() if each in members}
+        if not attempt.address:
+            return []
+        self._failures_in_a_row += attempt.is_ours
+        return [Emit("punch_failed", {"peer": peer.hex()[:8], "address": attempt.address})]
+
+    def on_message(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
+        if peer not in self._neighbours or not self._membership.is_alive(peer):
+            return [Send(peer, Neighbours())] if isinstance(message, NeighboursRequest) else []
+        match message:
+            case NeighboursRequest():
+                return [Send(peer, self._list_for(peer))]
+            case Neighbours():
+                self._on_list(peer, message)
+                return []
+            case IntroductionRequest(wanted):
+                return self._introduce(peer, wanted, now)
+            case Introduction():
+                return self._follow(peer, message, now)
+
+    # -- Asking --------------------------------------------------------------------------------------
+
+    def ask_for_lists(self, now: float) -> list[Effect]:
+        """A link is wanted to a member that cannot be dialed: ask the neighbours whose lists are old."""
+        effects: list[Effect] = []
+        for peer, neighbour in self._neighbours.items():
+            if now >= neighbour.ask_at and self._membership.is_alive(peer):
+                neighbour.listed, neighbour.answer_due_at = (), now + ANSWER_WITHIN_S
+                neighbour.ask_at, neighbour.wait_s = now + neighbour.wait_s, min(LIST_MAX_S, 2 * neighbour.wait_s)
+                effects.append(Send(peer, NeighboursRequest()))
+        return effects
+
+    def draw(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
+        """The wanted members to which we could be introduced now, in random order.
+
+        Those with few links come last, since they may be the ones that cannot punch.
+        """
+        if not self._may_ask(now):
+            return []
+        members = self._membership.members
+        able = sorted(peer for peer in self.listed() if peer in members and is_wanted(peer) and self._is_due(peer, now))
+        self._rng.shuffle(able)
+        return sorted(able, key=lambda peer: (peer in self._failed, members[peer].status.links <= LINKS_FEW))
+
+    def ask_for(self, peer: bytes, now: float) -> list[Effect]:
+        """Ask for an introduction to `peer`, if a neighbour lists it and no back-off or limit holds."""
+        if not self._is_due(peer, now) or not self._may_ask(now):
+            return []
+        common = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
+        able = [key for key in common if self._followed.count(now, key) < FROM_ONE_MAX]
+        if not able:
+            return []
+        introducer = self._rng.choice(able)
+        self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_ours=True)
+        if self._failures_in_a_row >= FAILURES_IN_A_ROW:
+            self._ask_at = now + RARELY_S
+        return [Send(introducer, IntroductionRequest(peer))]
+
+    def _may_ask(self, now: float) -> bool:
+        asked = sum(attempt.is_ours for attempt in self._attempts.values())
+        return now >= self._ask_at and asked < ATTEMPTS_MAX and self._followed.count(now) < FOLLOWED_MAX
+
+    def _is_due(self, peer: bytes, now: float) -> bool:
+        is_free = peer not in self._linked and peer not in self._attempts
+        return is_free and (peer not in self._failed or now >= self._failed[peer][0])
+
+    def _on_list(self, peer: bytes, message: Neighbours) -> None:
+        neighbour = self._neighbours[peer]
+        neighbour.listed, neighbour.at_our_ip, neighbour.answer_due_at = message.members, message.at_your_ip, -math.inf
+        for wanted, attempt in list(self._attempts.items()):
+            if attempt.introducer == peer and not attempt.address and wanted not in message.members:
+                del self._attempts[wanted]  # declined, which says nothing about the pair
+
+    # -- Introducing ---------------------------------------------------------------------------------
+
+    def _list_for(self, asker: bytes) -> Neighbours:
+        ip = self._neighbours[asker].ip
+        able = [peer for peer in self._neighbours if self._can_introduce(asker, peer)]
+        beside = [peer for peer, neighbour in self._neighbours.items() if peer != asker and neighbour.ip == ip]
+        if len(able) > NEIGHBOURS_MAX:
+            able = self._rng.sample(able, NEIGHBOURS_MAX)
+        return Neighbours(tuple(able), tuple(beside[:NEIGHBOURS_MAX]))
+
+    def _can_introduce(self, asker: bytes, wanted: bytes) -> bool:
+        one, other = self._neighbours[asker], self._neighbours.get(wanted)
+        if other is None or not self._membership.is_alive(wanted):
+            return False
+        return one.ip != other.ip and one.scope == other.scope and not (one.listens_there and other.listens_there)
+
+    def _introduce(self, asker: bytes, wanted: bytes, now: float) -> list[Effect]:
+        if self._made.count(now, asker) >= FOR_ONE_MAX:
+            return [Send(asker, Neighbours())]
+        if not self._can_introduce(asker, wanted):
+            return [Send(asker, self._list_for(asker))]
+        self._made.add(asker, now)
+        one, other = self._neighbours[asker], self._neighbours[wanted]
+        # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
+        # the same if both ends ask at once.
+        dials = other.listens_there or (not one.listens_there and asker < wanted)
+        return [
+            Send(wanted, Introduction(asker, one.seen, not dials)),
+            Send(asker, Introduction(wanted, other.seen, dials)),
+        ]
+
+    # -- Following -----------------------------------------------------------------------------------
+
+    def _follow(self, introducer: bytes, message: Introduction, now: float) -> list[Effect]:
+        peer, attempt = message.peer, self._attempts.get(message.peer)
+        if peer in self._linked or (attempt is not None and attempt.address):
+            return []  # both ends have asked
+        fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}
+        if refusal := self._refusal(introducer, message, now):
+            return [Emit("introduction_refused", fields | {"code": refusal})]
+        self._followed.add(introducer, now)
+        until = now + PUNCH_S + DIAL_PATIENCE_S
+        self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
+        return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
+
+    def _refusal(self, introducer: bytes, message: Introduction, now: float) -> str:
+        if message.peer == self._membership.key or message.peer in self._membership.banned:
+            return "NO_MEMBER"
+        if not is_numeric(message.address) or is_forbidden(message.address, self._own_addresses()):
+            return "CANNOT_DIAL"
+        punches = sum(bool(attempt.address) for attempt in self._attempts.values())
+        is_spent = self._followed.count(now, introducer) >= FROM_ONE_MAX or self._followed.count(now) >= FOLLOWED_MAX
+        return "BUSY" if is_spent or punches >= PUNCHES_MAX else ""

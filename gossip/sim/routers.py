@@ -1,0 +1,72 @@
+"""Home routers in the simulated network: who can be dialed, where a host is seen, and whose punches meet."""
+
+from __future__ import annotations
+
+import enum
+import ipaddress
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+_PUBLIC = ipaddress.ip_address("198.18.0.1")  # reserved for benchmarks (RFC 2544)
+_PRIVATE = ipaddress.ip_address("10.0.0.1")
+LISTENING_PORT, SOURCE_PORT = 7700, 7800
+_RANDOM_PORTS = range(20_000, 60_000)
+
+
+class Router(enum.StrEnum):
+    """What stands between a host and the internet. Nobody outside can dial a host behind a router."""
+
+    NONE = "none"
+    KEEPS_PORTS = "keeps ports"  # connections from one source port leave by one outside port: punching works
+    RANDOM_PORTS = "random ports"  # each connection leaves by another port: punching fails
+
+
+@dataclass(frozen=True, slots=True)
+class _Home:
+    name: Hashable
+    router: Router
+
+
+class Routers:
+    """The router of each host; none unless `put` says otherwise."""
+
+    def __init__(self) -> None:
+        self._homes: dict[bytes, _Home] = {}
+        self._numbers: dict[Hashable, int] = {}  # of hosts and homes, for their IP addresses
+        self._connections = 0
+
+    def put(self, key: bytes, router: Router, home: str = "") -> None:
+        """Put a host behind a router. Hosts of the same `home` share it; by default a host has its own."""
+        self._homes[key] = _Home(home or key, router)
+
+    def of(self, key: bytes) -> Router:
+        return self._home(key).router
+
+    def lets_in(self, dialer: bytes, listener: bytes) -> bool:
+        return self.of(listener) == Router.NONE or self._are_flatmates(dialer, listener)
+
+    def listening_address(self, key: bytes, viewer: bytes) -> str:
+        """The far end of a connection that `viewer` has dialed to `key`."""
+        return f"{self._ip(key, viewer)}:{LISTENING_PORT}"
+
+    def source_address(self, key: bytes, viewer: bytes) -> str:
+        """Where `viewer` sees a new connection of `key` come from."""
+        port = SOURCE_PORT + self._number(key)
+        if self.of(key) == Router.RANDOM_PORTS and not self._are_flatmates(key, viewer):
+            self._connections += 1
+            port = _RANDOM_PORTS[self._connections % len(_RANDOM_PORTS)]
+        return f"{self._ip(key, viewer)}:{port}"
+
+    def _ip(self, key: bytes, viewer: bytes) -> str:
+        if self._are_flatmates(key, viewer):
+            return str(_PRIVATE + self._number(key))
+        return str(_PUBLIC + self._number(self._home(key).name))
+
+    def _are_flatmates(self, one: bytes, other: bytes) -> bool:
+        return self._home(one).name == self._home(other).name
+
+    def _home(self, key: bytes) -> _Home:
+        return self._homes.get(key) or _Home(key, Router.NONE)
+
+    def _number(self, name: Hashable) -> int:
+        return self._numbers.setdefault(name, len(self._numbers))
