@@ -23,7 +23,7 @@ from gossip.deploy.local import Launcher
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.live.find_swarm import find_swarm
 from gossip.live.node import run_node
-from gossip.live.node_folder import NodeOptions
+from gossip.live.node_folder import NodeOptions, router_options
 from gossip.live.owner_client import Told, client_of, give_command, key_to_ban, owner_key_of, point_to_go_back_to
 from gossip.live.status import names_in, report_now
 from gossip.net.client import SwarmClient
@@ -182,6 +182,8 @@ def begin(
     backbone: str = "",
     share: str = "",
     listen: str = "",
+    meet: str | Sequence[str] = (),
+    open_port: bool | None = None,
     folder: str | Path | None = None,
     on_progress: OnProgress | None = None,
 ) -> Run:
@@ -192,12 +194,13 @@ def begin(
     time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
     backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%"; with a
     backbone, as features.
-    listen: the address to accept members at, "tcp://0.0.0.0:7700" unless given. folder: where to keep the run. Ctrl-C
-    leaves the swarm, and returns too. Raises GossipError.
+    listen: the address to accept members at, port 7700 unless given. meet, open_port: behind a router, as for
+    `gossip node`. folder: where to keep the run. Ctrl-C leaves the swarm, and returns too. Raises GossipError.
     """
+    options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
     wanted = begin_with(replace(_own(data, labels), backbone=backbone), classes, time)
     own = Own(data=Path(wanted.node.data_dir))
-    return _take_part(wanted, own, "", share, listen, folder, on_progress, on_ticket)
+    return _take_part(wanted, replace(options, own=own), folder, on_progress, on_ticket)
 
 
 def join(
@@ -209,6 +212,8 @@ def join(
     backbone: str = "",
     share: str = "",
     listen: str = "",
+    meet: str | Sequence[str] = (),
+    open_port: bool | None = None,
     folder: str | Path | None = None,
     on_progress: OnProgress | None = None,
 ) -> Run:
@@ -219,7 +224,8 @@ def join(
     `begin`.
     """
     own = replace(_own(data, labels), answers=same_as or {}, backbone=backbone)
-    return _take_part(None, own, ticket, share, listen, folder, on_progress)
+    options = NodeOptions(ticket=ticket, own=own, share=share, listen=listen, **router_options(meet, open_port))
+    return _take_part(None, options, folder, on_progress)
 
 
 def simulate(
@@ -380,17 +386,13 @@ def _own(data: Images | str | Path, labels: Images | None) -> Own:
 
 def _take_part(
     wanted: Experiment | None,
-    own: Own,
-    ticket: str,
-    share: str,
-    listen: str,
+    options: NodeOptions,
     folder: str | Path | None,
     on_progress: OnProgress | None,
     on_ticket: Callable[[str], object] = lambda text: None,
 ) -> Run:
     """Run a node in this process. wanted: the experiment to begin with, or None to join."""
-    run_dir = Path(folder) if folder is not None else None
-    options = NodeOptions(ticket=ticket, own=own, share=share, listen=listen, run_dir=run_dir)
+    options = replace(options, run_dir=Path(folder) if folder is not None else None)
     result = run_node(wanted, options, MemberListener("this node", on_progress, on_ticket))
     whole = {"nodes": [result], "accuracy_mean": result["accuracy"], "failed": []}
     return Run(Path(result["run"]), {"by_class": {}} | result | whole)

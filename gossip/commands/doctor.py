@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from gossip.commands import data, experiments
+from gossip.commands.options import meet
 
 # Verdict -> mark and colour.
 MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"), "unknown": ("-", "bright_black")}
@@ -27,7 +28,7 @@ MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"
 @click.option(
     "--listen",
     default="",
-    help="Where to try to accept connections.  [default: tcp://0.0.0.0:7700; with --join, any free port]",
+    help="Where to try to accept connections.  [default: port 7700; with --join, any free port]",
 )
 @click.option(
     "--advertise",
@@ -35,15 +36,18 @@ MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"
     metavar="HOST:PORT",
     help="Where others should reach this node, if it differs from --listen.",
 )
+@meet
 @data.backbone
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
-def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, backbone: str, as_json: bool) -> None:
+def doctor(
+    spec: Path | None, ticket: str, listen: str, advertise: str, meet: tuple[str, ...], backbone: str, as_json: bool
+) -> None:
     """Check whether this machine can run a node.
 
     Checks the machine and its network for a node of SPEC or of the ticket's swarm, and prints how to fix each problem.
     The exit status is 1 if a node would not run, or would reach nobody.
 
-    Example: gossip doctor --join TICKET --listen tcp://0.0.0.0:7700
+    Example: gossip doctor --join TICKET --listen 7700
     """
     from gossip.deploy.doctor import check_machine
     from gossip.live.node_start import NodeOptions, machine_of
@@ -57,7 +61,7 @@ def doctor(spec: Path | None, ticket: str, listen: str, advertise: str, backbone
     experiment = experiments.read(spec, backbone) if spec else None
     invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket) if ticket else None
     options = NodeOptions(listen=listen, advertise=advertise)
-    checkup = check_network(machine_of(options, experiment, joins=invitation is not None), invitation)
+    checkup = check_network(machine_of(options, experiment, joins=invitation is not None), invitation, meet)
     parent = Path("runs") if Path("runs").is_dir() else Path()
     findings = [*check_machine(experiment or checkup.experiment, parent), *checkup.findings]
     if as_json:

@@ -143,14 +143,12 @@ def _listed(places: tuple[str, ...]) -> str:
 def _tell(entry: Entry, places: tuple[str, ...]) -> None:
     from gossip.apps.directory.publishing import is_local
     from gossip.net.tickets import parse_ticket
+    from gossip.protocol.interface.routes import described
+    from gossip.spec.addresses import WAYS_IN
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
-    addresses = ", ".join(address for address, _ in parse_ticket(entry.ticket).seeds)
+    seeds = [address for address, _ in parse_ticket(entry.ticket).seeds]
     click.echo(f"published in {_listed(places)}")
-    click.echo(f"valid until {until}; newcomers connect to {addresses}", err=True)
-    if all(is_local(address.strip()) for address in addresses.split(",")):
-        click.echo(
-            "nobody outside your network can connect there; for them, forward a port to a node and start it with "
-            "--advertise HOST:PORT",
-            err=True,
-        )
+    click.echo(f"valid until {until}; newcomers connect to {', '.join(map(described, seeds))}", err=True)
+    if all(map(is_local, ",".join(seeds).split(","))):
+        click.echo(f"nobody outside your network can connect there; for them, start a node with {WAYS_IN}", err=True)

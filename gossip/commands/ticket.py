@@ -35,7 +35,9 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
     from gossip.net.tickets import SEEDS_MAX
     from gossip.observe import strict_json
+    from gossip.protocol.interface.routes import described
     from gossip.runs import RunFolder
+    from gossip.spec.addresses import ONE_NETWORK, WAYS_IN, are_for_one_network
 
     folder = RunFolder.open(Path(run)) if run else newest_run()
     endpoints = swarm_of_run(folder).endpoints[:SEEDS_MAX]
@@ -47,10 +49,13 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     minted = ticket_of(folder, endpoints, valid_s, time.time())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(minted.expiry))
     click.echo(f"gossip node --join {minted.text()}")
-    click.echo(f"valid until {until}; connects to {', '.join(address for address, _ in endpoints)}", err=True)
+    addresses = [address for address, _ in endpoints]
+    click.echo(f"valid until {until}; connects to {', '.join(map(described, addresses))}", err=True)
+    if are_for_one_network(addresses):
+        click.echo(f"{ONE_NETWORK} a node with {WAYS_IN}", err=True)
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") == "finished":
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
     if as_json:
-        found = {"ticket": minted.text(), "expires": minted.expiry, "doors": [address for address, _ in endpoints]}
+        found = {"ticket": minted.text(), "expires": minted.expiry, "doors": addresses}
         click.echo(strict_json(found))

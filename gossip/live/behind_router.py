@@ -10,13 +10,12 @@ from collections.abc import Callable, Iterable
 
 from gossip.errors import NetworkError
 from gossip.live.node_folder import NodeOptions
+from gossip.net.join import REGISTER_S
 from gossip.net.port_mapping import PortMapping
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.routes import meeting_points_in
 from gossip.spec.addresses import NONE, is_loopback
 from gossip.spec.sections import NodeSpec
-
-REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
 
 
 class BehindRouter:

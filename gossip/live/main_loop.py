@@ -24,6 +24,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
+from gossip.protocol.interface.wire_events import WireEvent
 from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
@@ -96,12 +97,17 @@ class MainLoop:
         transport.use_keys(self.engine.node.keys)
         self._thanks = Keeper(addresses.folder, signer, time.monotonic())
 
-    def run(self, each_round: Callable[[], None]) -> None:
-        """Take part until the node has left the swarm. each_round: called after each batch of events is handled."""
+    def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
+        """Take part until the node has left the swarm.
+
+        each_round: called after each batch of events is handled. takes: sees each event of the transport first, and
+        returns True to keep it from the engine.
+        """
         self.engine.start()
         while self.engine.finished is None:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):
-                self.engine.on_transport(event)
+                if not takes(event):
+                    self.engine.on_transport(event)
             while not self._inbox.empty():
                 self._on_answer(self._inbox.get())
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):

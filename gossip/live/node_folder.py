@@ -8,7 +8,8 @@ ticket and the key, is not finished, and is not in use. Knows files; does not kn
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import Experiment
+from gossip.spec.addresses import typed_meeting_points
 from gossip.spec.members_data import Own
 
 UPDATE_EVERY_S = 10.0  # between updates of the member list in swarm.json
@@ -61,6 +63,17 @@ class NodeOptions:
     own: Own | None = None  # data that this member brings, and keeps
     brought: str = ""  # where those came from, to know the run again
     share: str = ""  # part of them that goes to all members, such as "1%"
+
+
+def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> dict[str, Any]:
+    """Fields of NodeOptions from the arguments of a Python call. Notices go to standard error. Raises SpecError."""
+    if open_port is not None and not isinstance(open_port, bool):
+        raise SpecError(f"open_port={open_port!r}: expected True or False; `listen` chooses the port")
+    return {
+        "meet": typed_meeting_points(meet or (), "meet"),
+        "open_port": open_port,
+        "on_notice": lambda line: print(f"gossip: {line}", file=sys.stderr),
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

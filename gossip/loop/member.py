@@ -329,7 +329,7 @@ class LoopMember:
                 held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
                     f"swarm.mean() could not reach {self.members - models} of the {self.members} members within "
-                    f"{within_s:g} s, so the model holds {held}; members behind NAT or a firewall cannot be asked",
+                    f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
                     stacklevel=6,
                 )
             return found

@@ -6,7 +6,7 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,9 +17,10 @@ from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_folder import Past, keep_keys
+from gossip.live.node_folder import Past, keep_keys, router_options
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.external_trainer import ExternalTrainer, first_difference
+from gossip.loop.member_links import MemberLinks
 from gossip.loop.mirror import Vector
 from gossip.loop.others_models import mean_with
 from gossip.loop.records import member_records
@@ -50,6 +51,10 @@ class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # be this member again
+
+    def behind_router(self, meet: str | Sequence[str] | None, open_port: bool | None) -> LoopOptions:
+        """The same with these arguments of a Python call. Raises SpecError."""
+        return replace(self, **router_options(meet, open_port))
 
 
 Wishes = LoopOptions  # its name up to version 0.3.0
@@ -92,7 +97,7 @@ class BackgroundNode:
         self._wake: Callable[[], None] = lambda: None
         self._port = 0
         self._lock = lock
-        self._swarm: tuple[Experiment, SwarmKeys] | None = None  # its experiment and secret keys, once we are in it
+        self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
         loop.is_over = lambda: self.is_over or self.has_ended.is_set()
@@ -136,18 +141,18 @@ class BackgroundNode:
 
         def givers(engine: Engine) -> list[tuple[str, bytes]]:
             members, frozen = engine.node.membership.members, self._loop.frozen
-            return [each for each in self._others(engine.node) if frozen.is_in_step_with(members[each[1]].status)]
+            known = self._others(engine.node, or_linked=True)
+            return [each for each in known if frozen.is_in_step_with(members[each[1]].status)]
 
         endpoints = self._ask(givers) or []
         if self._swarm is None or not endpoints:
             return own, 1
-        experiment, keys = self._swarm
+        spec_hash, keys, links = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
-        # The node's own transport belongs to its thread, and its key is linked with these members already.
+        # For members without a link. A key of its own, so that the node's links stay as they are.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            spec_hash = (int.from_bytes(experiment.hash) ^ self._loop.frozen.layout).to_bytes(8)
-            return mean_with(own, transport, spec_hash, endpoints, within_s)
+            return mean_with(own, links, transport, spec_hash, endpoints, within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -204,8 +209,10 @@ class BackgroundNode:
             engine = main.engine
             engine.layout = self._loop.frozen.layout
             engine.node.membership.set_status(**self._loop.frozen.told())
-            self._swarm = live.entry.experiment, engine.node.keys
-            main.run(lambda: self._each_round(engine, live.entry))
+            spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
+            links = MemberLinks(live.transport, spec_hash)
+            self._swarm = spec_hash, engine.node.keys, links
+            main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
             outcome = "finished" if self.is_over else "left" if self._loop.is_finite else "failed"
             accuracy = self._loop.accuracy
@@ -217,8 +224,9 @@ class BackgroundNode:
         if self._lock is not None:
             self._lock.release()
 
-    def _each_round(self, engine: Engine, entry: Entry) -> None:
+    def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
         """What the main loop does in each round for the user's thread."""
+        links.send_requests()
         key = engine.node.keys.key
         if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
             self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
@@ -251,16 +259,20 @@ class BackgroundNode:
 
     def _renew_ticket(self, node: Node) -> None:
         """Let the ticket name members that train now, those first that we are linked with."""
-        endpoints = [*self._own_endpoint, *self._others(node)]
+        own = node.links.reachability.addresses
+        endpoints = [*([(own, self.key)] if own else []), *self._others(node)]
         if self._ticket is not None and endpoints and (seeds := tuple(endpoints[:SEEDS_MAX])) != self._ticket.seeds:
             self._ticket = replace(self._ticket, seeds=seeds)
             self.ticket = self._ticket.text()
 
     @staticmethod
-    def _others(node: Node) -> list[tuple[str, bytes]]:
-        """Addresses and keys of living members that can be dialed, those first that we are linked with."""
+    def _others(node: Node, *, or_linked: bool = False) -> list[tuple[str, bytes]]:
+        """Addresses and keys of living members that can be dialed, those first that we are linked with.
+
+        or_linked: also of linked members that have no address.
+        """
         alive = sorted(node.membership.alive(), key=lambda member: (member.key not in node.links.up, member.key))
-        return [(member.address, member.key) for member in alive if member.address]
+        return [(each.address, each.key) for each in alive if each.address or (or_linked and each.key in node.links.up)]
 
     # -- Start-up ------------------------------------------------------------------------------------
 
@@ -274,7 +286,7 @@ class BackgroundNode:
         self._port = int(transport.endpoint.rpartition(":")[2] or 0)
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
-        live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state)
+        live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
         self._compare(live.entry.experiment)
         self._loop.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
@@ -283,8 +295,8 @@ class BackgroundNode:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
         live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._loop.frozen.unfrozen:x}"})
-        self._own_endpoint = [(transport.address, transport.key)] if transport.address else []
-        self._ticket = live.entry.ticket([*self._own_endpoint, *live.entry.seeds], TICKET_VALID_S)
+        own = [(transport.address, transport.key)] if transport.address else []
+        self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
         live.open_log("node", Silent(), shard=0)
         return live

@@ -7,7 +7,7 @@ none, the experiment. So the engine is made afterwards, complete, and protocol/ 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from gossip.errors import NetworkError
 from gossip.net.security import CLOCK_SKEW_S, Welcome
@@ -21,6 +21,7 @@ JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Pyt
 REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
 # Least time for one TCP connection. Where three of a seed's four addresses never answer, the fourth is tried in time.
 CONNECT_S_MIN = 0.75
+REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
 THROUGH_POINT_S = 10.0  # for a dial through a meeting point: the call, the punch and the relay take about 6 s
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
@@ -30,6 +31,15 @@ ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
     "or `swarm.ticket` in Python"
 )
+
+
+def connect_s_of(address: str, addresses: Sequence[str]) -> float:
+    """How long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
+    if meeting_point_of(address):
+        return DIAL_PATIENCE_S
+    if any(map(meeting_point_of, addresses)):  # the others rarely work then, and nothing is lost with them
+        return CONNECT_S_MIN
+    return max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(addresses))
 
 
 class _Seed:
@@ -53,11 +63,8 @@ class _Seed:
 
     def dial(self, transport: ZmqTransport) -> None:
         self.dial_at = float("inf")  # until this dial is refused
-        patience_s = max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(self.addresses))
         address = self.addresses[self._address_index]
-        if self._through_points:  # its own addresses rarely work, and the first exchange should not wait for them
-            patience_s = DIAL_PATIENCE_S if address in self._through_points else CONNECT_S_MIN
-        transport.dial(self.key, address, patience_s)
+        transport.dial(self.key, address, connect_s_of(address, self.addresses))
 
     def on_refused(self, refusal: LinkRefused, now: float) -> None:
         self.refused[refusal.address] = refusal

@@ -5,10 +5,11 @@ Connects as client.py does, without becoming a member. Each result is a Finding;
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,14 +17,16 @@ from gossip import spec
 from gossip.errors import GossipError, NetworkError, PeerError
 from gossip.net import wire
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
+from gossip.net.join import MAY_PASS, REGISTER_S, THROUGH_POINT_S
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import Ack, DialBack, DialBackRequest, FragmentRequest, Message, Ping, Refusal
+from gossip.protocol.interface.routes import Route, described, meeting_point_of, meeting_points_in
 from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp
 from gossip.spec import Experiment
-from gossip.spec.addresses import NONE
+from gossip.spec.addresses import NONE, WAYS_IN, are_for_one_network, is_loopback, with_meeting_points
 from gossip.spec.sections import NodeSpec
 
 TCP_TIMEOUT_S = 3.0
@@ -45,14 +48,22 @@ class Checkup:
     experiment: Experiment | None = None
 
 
-def check_network(machine: NodeSpec, ticket: Ticket | None) -> Checkup:
-    """Run all checks, for a node with these settings: some ten seconds, up to half a minute over a slow connection."""
+def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] = ()) -> Checkup:
+    """Run all checks, for a node with these settings: some ten seconds, up to half a minute over a slow connection.
+
+    meet: meeting points at which it would wait.
+    """
     transport = ZmqTransport(KeyPair.new(), Ledger(), advertise=machine.announced)
     checkup = Checkup([])
     say = checkup.findings.append
     try:
         can_listen = _listen(transport, machine.endpoint, say)
+        points = [point for point in meet if point != NONE]
+        checkup.findings += map(_meeting_point, points)
         if ticket is None:
+            if can_listen and are_for_one_network([with_meeting_points(transport.address, points)]):
+                found = f"private: only the local network can join this machine. For others, start with {WAYS_IN}"
+                say(Finding("address", OK, found))
             say(Finding("members", UNKNOWN, "no ticket: nobody to dial", "gossip doctor --join TICKET"))
         else:
             say(_expiry(ticket))
@@ -70,11 +81,23 @@ def _listen(transport: ZmqTransport, endpoint: str, say: Callable[[Finding], Non
         transport.listen(endpoint)
     except NetworkError as error:
         port = endpoint.rpartition(":")[2]
-        fix = f"ss -ltnp 'sport = :{port}'" if "in use" in str(error) else "gossip doctor --listen tcp://0.0.0.0:0"
+        fix = f"ss -ltnp 'sport = :{port}'" if "in use" in str(error) else "gossip doctor --listen 0"
         say(Finding("listen", BAD, str(error), fix))
         return False
     say(Finding("listen", OK, f"{endpoint}, others are told {transport.address}"))
     return True
+
+
+def _meeting_point(point: str) -> Finding:
+    """Can a node register there? With a transport of its own, as one is content with any of its meeting points."""
+    with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger())) as transport:
+        transport.listen("tcp://127.0.0.1:0")
+        transport.wait_at([point])
+        problem = transport.meeting_problem(REGISTER_S)
+    if problem:
+        fix = f"on that machine: gossip meet --port {point.rpartition(':')[2]}, and open that port in its firewall"
+        return Finding(f"meet {point}", BAD, problem, fix)
+    return Finding(f"meet {point}", OK, "a node can wait there")
 
 
 def _expiry(ticket: Ticket) -> Finding:
@@ -88,24 +111,13 @@ def _expiry(ticket: Ticket) -> Finding:
 
 def _check_members(transport: ZmqTransport, ticket: Ticket, can_listen: bool, checkup: Checkup) -> None:
     say = checkup.findings.append
-    open_addresses = {key: endpoint for addresses, key in ticket.seeds if (endpoint := _open_address(addresses, say))}
     transport.use_permit(ticket.permit)
-    for key, address in open_addresses.items():
-        transport.dial(key, address)
-    verdicts = _verdicts(transport, set(open_addresses))
-    for key, address in open_addresses.items():
-        verdict = verdicts.get(key)
-        if isinstance(verdict, LinkUp):
-            say(Finding(f"hello {address}", OK, "handshake done, welcome"))
-        else:
-            code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
-            say(Finding(f"hello {address}", WARN, f"{code}: {reason}", _fix_for(code)))
-    member = next((key for key, verdict in verdicts.items() if isinstance(verdict, LinkUp)), None)
-    if member is None:
-        count = len(ticket.seeds)
-        fix = "a new ticket, from a member that runs: gossip ticket RUN"
-        say(Finding("members", BAD, f"none of the {count} this ticket names lets us in", fix))
+    greeted = [key for addresses, key in ticket.seeds if _is_let_in(transport, key, addresses, say)]
+    if not greeted:
+        say(_nobody(ticket))
         return
+    transport.poll(0.0)
+    member = next(filter(transport.is_up, greeted), greeted[-1])
     talk = _MemberCheck(transport, member)
     welcome = transport.welcome_from(member)
     if welcome is not None:
@@ -127,34 +139,75 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, can_listen: bool, ch
         say(talk.dial_back(transport.address))
 
 
-def _open_address(addresses: str, say: Callable[[Finding], None]) -> str:
-    """The first of a member's addresses that takes a connection; "" if none does."""
-    return next((address for address in addresses.split(",") if _tcp(address, say)), "")
+def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, say: Callable[[Finding], None]) -> bool:
+    """Try a member's addresses in turn. One that waits at a meeting point is expected to fail at its own."""
+    failed: list[Finding] = []
+    for address in addresses.split(","):
+        findings = list(_attempt(transport, key, address))
+        if transport.is_up(key):
+            for finding in findings if meeting_point_of(address) else [*failed, *findings]:
+                say(finding)
+            return True
+        failed += findings
+    for finding in failed:
+        say(finding)
+    return False
 
 
-def _tcp(address: str, say: Callable[[Finding], None]) -> bool:
+def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Finding]:
+    point = meeting_point_of(address)
+    if not point:
+        yield (connected := _tcp(address))
+        if connected.verdict != OK:
+            return
+    transport.dial(key, address)
+    verdict, name = (
+        _verdict(transport, key, THROUGH_POINT_S if point else LINK_TIMEOUT_S),
+        f"hello {described(address)}",
+    )
+    if isinstance(verdict, LinkUp):
+        route = "; the link is relayed" if verdict.route == Route.RELAYED else "; the link is direct" if point else ""
+        yield Finding(name, OK, f"handshake done, welcome{route}")
+        return
+    code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
+    is_unreached = point and code in MAY_PASS
+    fix = f"gossip doctor --meet {point}; on the member's machine: gossip status" if is_unreached else _fix_for(code)
+    yield Finding(name, WARN, f"{code}: {reason}", fix)
+
+
+def _nobody(ticket: Ticket) -> Finding:
+    found = f"none of the {len(ticket.seeds)} this ticket names lets us in"
+    addresses = ",".join(address for address, _ in ticket.seeds)
+    if are_for_one_network([addresses]):
+        found += "; it names only private addresses, which cannot be reached from another network"
+        return Finding("members", BAD, found, f"start its node with {WAYS_IN}")
+    fix = "a new ticket, from a member that runs: gossip ticket RUN"
+    if not meeting_points_in(addresses) and not all(map(is_loopback, addresses.split(","))):
+        fix += f"; if it is behind a router, start it with {WAYS_IN}"
+    return Finding("members", BAD, found, fix)
+
+
+def _tcp(address: str) -> Finding:
     """Open a plain TCP connection, to tell a closed port or a firewall from a failure of the protocols above."""
     host, _, port = address.rpartition(":")
     began = time.monotonic()
     try:
         with socket.create_connection((host.strip("[]"), int(port)), TCP_TIMEOUT_S):
-            say(Finding(f"dial {address}", OK, f"connected in {1e3 * (time.monotonic() - began):.0f} ms"))
-            return True
+            return Finding(f"dial {address}", OK, f"connected in {1e3 * (time.monotonic() - began):.0f} ms")
     except OSError as error:
         why = "no answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
         fix = f"on that machine: gossip status; then, here: nc -vz {host} {port}"
-        say(Finding(f"dial {address}", WARN, f"{why}; its firewall, or it is not running", fix))
-        return False
+        cause = "it is in another network" if are_for_one_network([address]) else "its firewall"
+        return Finding(f"dial {address}", WARN, f"{why}; {cause}, or it is not running", fix)
 
 
-def _verdicts(transport: ZmqTransport, awaited: set[bytes]) -> dict[bytes, LinkUp | LinkRefused]:
-    verdicts: dict[bytes, LinkUp | LinkRefused] = {}
-    deadline = time.monotonic() + LINK_TIMEOUT_S
-    while awaited - verdicts.keys() and (left_s := deadline - time.monotonic()) > 0:
+def _verdict(transport: ZmqTransport, key: bytes, timeout_s: float) -> LinkUp | LinkRefused | None:
+    deadline = time.monotonic() + timeout_s
+    while (left_s := deadline - time.monotonic()) > 0:
         for event in transport.poll(left_s):
-            if isinstance(event, LinkUp | LinkRefused):
-                verdicts.setdefault(event.peer, event)
-    return verdicts
+            if isinstance(event, LinkUp | LinkRefused) and event.peer == key:
+                return event
+    return None
 
 
 def _fix_for(code: str) -> str:
@@ -208,8 +261,16 @@ class _MemberCheck:
         fix = "" if rate > SLOW_BYTES_PER_S else AUTO
         return Finding("download", WARN if fix else OK, found, fix)
 
-    def dial_back(self, address: str) -> Finding:
-        """Ask the member to dial us at the address that we would advertise."""
+    def dial_back(self, addresses: str) -> Finding:
+        """Ask the member to dial us at the addresses that we would advertise, until it reaches one."""
+        findings = []
+        for address in addresses.split(","):
+            findings.append(self._dial_back(address))
+            if findings[-1].verdict == OK:
+                return findings[-1]
+        return findings[0]
+
+    def _dial_back(self, address: str) -> Finding:
         if not address:
             return Finding("dial back", UNKNOWN, "not measured: this machine has no address to tell others", "")
         self._say(DialBackRequest(address))
@@ -221,7 +282,7 @@ class _MemberCheck:
         if answer.code in ("BUSY", "NOT_YOURS", "CANNOT_DIAL"):
             return Finding("dial back", UNKNOWN, f"not measured: the member says {answer.code}", "")
         port = address.rpartition(":")[2]
-        fix = f"sudo ufw allow {port}/tcp, forward the port at the router, or --advertise HOST:PORT"
+        fix = f"sudo ufw allow {port}/tcp; behind a router, start the node with {WAYS_IN}"
         return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
 
     def _say(self, message: Message) -> None:

@@ -123,7 +123,9 @@ def _typed_meeting_point(text: str, option: str) -> str:
             f"{option} {text[:80]!r}: expected HOST or HOST:PORT of a machine that runs `gossip meet`, like "
             f'meet.example.org or [2001:db8::7]:{MEETING_PORT}; or "{NONE}" alone'
         )
-    return f"[{ip.compressed}]:{point.rpartition(':')[2]}" if ip is not None and ip.version == 6 else point
+    if ip is None:
+        return point
+    return f"{ip if ip.version == 4 else f'[{ip}]'}:{point.rpartition(':')[2]}"
 
 
 def is_loopback(address: str) -> bool:

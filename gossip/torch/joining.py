@@ -33,8 +33,10 @@ def join(
     *,
     steps: int | None = 0,
     name: str = "torch",
-    listen: str = "tcp://0.0.0.0:0",
+    listen: str = "tcp://*:0",
     advertise: str = "",
+    meet: str | Sequence[str] = (),
+    open_port: bool = False,
     upload: str = "",
     folder: str | Path | None = None,
     loss: Callable[[], Any] | None = None,
@@ -48,10 +50,10 @@ def join(
     Where the run's folder holds an unfinished run of this model, its member comes back into its swarm, unless fresh.
 
     ticket: or what `load` returned, to come back as the same member. steps: the optimizer steps of all members together
-    after which the run is over; a joiner takes the swarm's. listen, advertise, upload: as for `gossip node`. folder: of
-    this node's run, runs/NAME unless given; `gossip status FOLDER` and the owner's commands work on it. loss: returns
-    the model's loss on a few samples that it does not train on; a newcomer judges with it what members send. Raises
-    GossipError.
+    after which the run is over; a joiner takes the swarm's. listen, advertise, meet, open_port, upload: as for
+    `gossip node`. folder: of this node's run, runs/NAME unless given; `gossip status FOLDER` and the owner's commands
+    work on it. loss: returns the model's loss on a few samples that it does not train on; a newcomer judges with it
+    what members send. Raises GossipError.
 
     scaling: with "members" the optimizer's learning rate is that of one member alone, and each step multiplies it by
     `swarm.rate_scale`. It holds for the whole swarm: a joiner takes the swarm's.
@@ -73,7 +75,7 @@ def join(
         run_dir=Path(folder) if folder else None,
         past=past,
         fresh=fresh,
-    )
+    ).behind_router(meet, open_port)
     counts = not isinstance(optimizer, CountedByCaller)
     found = listed(optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer)
     own, stepping = unwrapped(model), found if len(found) > 1 else found[0]

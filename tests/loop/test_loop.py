@@ -24,6 +24,7 @@ from gossip.live.workers import LiveWorkers
 from gossip.loop import external_trainer
 from gossip.loop.external_trainer import ExternalTrainer, first_difference
 from gossip.loop.member import LoopMember
+from gossip.loop.member_links import MemberLinks
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import read_saved_member
 from gossip.mixing.config import DriftConfig, PolicyConfig
@@ -33,6 +34,7 @@ from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.wire_events import LinkDown
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
 from tests.loop.numbers import Weights, model, options
@@ -295,8 +297,9 @@ def test_its_options_are_written_as_for_any_node(tmp_path: Path) -> None:
         LoopMember(model(Weights()), replace(given, upload="fast"), 1_000, "numbers")
 
 
-def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path) -> None:
-    """To join, and to fetch their models for the mean. The founder's address refuses all, and it cannot dial back."""
+def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """To join, and to fetch a model for the mean without a link. The founder's address refuses all."""
+    monkeypatch.setattr(MemberLinks, "request", lambda self, peer, index, deliver: deliver(LinkDown(peer, "no link")))
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         refusing = f"127.0.0.1:{closed.getsockname()[1]}"
@@ -309,17 +312,19 @@ def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path) -> None:
                 assert other._node.mean_with(np.zeros(768, np.float32), 30.0)[0][0] == pytest.approx(2.0, abs=0.1)
 
 
-def test_the_mean_says_when_it_reaches_nobody(tmp_path: Path) -> None:
+def test_the_mean_includes_a_member_that_nobody_can_dial(tmp_path: Path) -> None:
     """The other member only dials out, as behind NAT. A member that is alone holds the mean of all."""
-    with LoopMember(model(Weights()), options(tmp_path / "a"), 10**6, "a") as first:
+    with LoopMember(model(Weights(start=4.0)), options(tmp_path / "a"), 10**6, "a") as first:
         with warnings.catch_warnings(action="error"), first.mean() as models:
             assert models == 1
         given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b")
         with LoopMember(model(Weights()), given, 0, "b"):
             wait_until(lambda: first.members == 2)
+            mean, models = first._node.mean_with(np.zeros(768, np.float32), 30.0)
+            assert (mean[0], models) == (pytest.approx(2.0, abs=0.1), 2)
             with (
                 pytest.warns(match="could not reach 1 of the 2 members.*own parameters") as said,
-                first.mean() as models,
+                first.mean(within_s=0.0) as models,
             ):
                 assert models == 1 and said[0].filename == __file__
 

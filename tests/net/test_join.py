@@ -33,6 +33,7 @@ from gossip.net.join import MAY_PASS, join_swarm
 from gossip.net.security import KeyPair, Welcome
 from gossip.net.tickets import Ticket, mint, parse_ticket
 from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import through
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.spec import Experiment, from_table, load
 from gossip.spec.features import with_features
@@ -200,3 +201,31 @@ def test_an_experiment_with_a_backbone_takes_the_swarms_features(
         ):
             with pytest.raises(NetworkError, match=told):
                 enter(make_node(is_member=False), ours, ticket, within_s=20.0)
+
+
+def failure_of(addresses: str, newcomer: LoopbackNode) -> tuple[str, list[str]]:
+    """The error of a join without any time, where nothing answers, and the addresses dialed. Nothing is sent."""
+    dialed = []
+
+    def dial(peer: bytes, address: str, connect_s: float) -> None:
+        dialed.append(address)
+        newcomer.put_back([LinkRefused(peer, address, "UNREACHABLE", "nothing answers")])
+
+    newcomer.dial = dial  # type: ignore[method-assign, assignment]
+    with pytest.raises(NetworkError) as failure:
+        join_swarm(newcomer, mint(SWARM_KEY, [(addresses, b"k" * 32)], now=time.time()), timeout_s=0.0)
+    return str(failure.value), dialed
+
+
+def test_a_join_does_not_end_before_the_meeting_point_was_tried(make_node: MakeNode) -> None:
+    addresses = ["192.168.1.10:7700", through("meet.example:7701")]
+    error, dialed = failure_of(",".join(addresses), make_node(is_member=False))
+    assert dialed == addresses
+    assert "meeting point meet.example:7701: UNREACHABLE" in error and ".invalid" not in error
+
+
+def test_a_ticket_with_private_addresses_only_is_explained(make_node: MakeNode) -> None:
+    """A new ticket would name the same addresses."""
+    error, _ = failure_of("192.168.1.10:7700,[fd00::10]:7700", make_node(is_member=False))
+    assert all(words in error for words in ("only private addresses", "--open-port", "--meet", "forward a fixed port"))
+    assert "new ticket" not in error

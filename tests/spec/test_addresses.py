@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from gossip.errors import SpecError
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
+from gossip.protocol.interface.routes import through
 from gossip.spec.addresses import (
     are_addresses,
+    are_for_one_network,
     is_advertisable,
     is_endpoint,
     is_listenable,
     joined,
     typed_addresses,
     typed_endpoint,
+    typed_meeting_points,
 )
 
 
@@ -74,3 +78,43 @@ def test_others_are_told_one_spelling_of_an_address(typed: str, told: str) -> No
 )
 def test_where_to_listen_may_be_typed_as_an_address_or_a_port(typed: str, endpoint: str) -> None:
     assert typed_endpoint(typed) == endpoint and is_listenable(typed) == is_endpoint(endpoint)
+
+
+@pytest.mark.parametrize(
+    ("typed", "points"),
+    [
+        ("Meet.Example.org.", ["meet.example.org:7701"]),
+        (" tcp://192.0.2.7:9000/ ", ["192.0.2.7:9000"]),
+        ("https://meet.example.org/", ["meet.example.org:7701"]),
+        ("2001:DB8::7, [2001:db8:0::7]", ["[2001:db8::7]:7701"]),
+        ("[::ffff:192.0.2.7]:9", ["192.0.2.7:9"]),
+        ("[2001:db8::7]:9,a,b,", ["[2001:db8::7]:9", "a:7701", "b:7701"]),
+        ("None", ["none"]),
+    ],
+)
+def test_meeting_points_are_read_as_people_type_them(typed: str, points: list[str]) -> None:
+    assert list(typed_meeting_points(typed)) == points
+
+
+@pytest.mark.parametrize(
+    "typed",
+    ["7701", ":7701", "a:", "a:0", "a:70000", "a b", "0.0.0.0", "300.1.1.1", "[:::]:1", "a,none", "a,b,c,d", "a/b"],
+)
+def test_what_is_no_meeting_point_is_refused(typed: str) -> None:
+    with pytest.raises(SpecError, match=r"^--meet.*expected"):
+        typed_meeting_points(typed)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [
+        (["192.168.1.10:7700,[fd00::1]:7700", "100.64.0.1:1", "laptop.local:1"], True),
+        ([f"10.0.0.2:7700,{through('10.0.0.1:7701')}"], True),
+        ([f"10.0.0.2:7700,{through('meet.example:7701')}"], False),
+        (["192.168.1.10:7700", "198.51.100.7:7700"], False),
+        (["[2001:db8::7]:7700"], False),
+        (["127.0.0.1:7700", "localhost:7701"], False),
+    ],
+)
+def test_private_addresses_are_for_one_network(addresses: list[str], expected: bool) -> None:
+    assert are_for_one_network(addresses) == expected

@@ -32,6 +32,7 @@ from gossip.live.owner_client import client_of, owner_key_of
 from gossip.live.status import report_now
 from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import Status, Update
+from gossip.protocol.interface.routes import meeting_point_of
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.ui.streams import printable
@@ -174,7 +175,7 @@ def speed_of(members: Iterable[Status]) -> dict[str, Any]:
 
 def is_local(address: str) -> bool:
     """Whether HOST:PORT surely cannot be reached from the internet."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = (meeting_point_of(address) or address).rpartition(":")[0].strip("[]")
     try:
         return not ipaddress.ip_address(host).is_global
     except ValueError:

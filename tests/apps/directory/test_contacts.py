@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from gossip.apps.directory.contacts import CONTACTS_MAX, KEPT_S, Contact, Contacts
 from gossip.apps.directory.publishing import is_local
+from gossip.protocol.interface.routes import through
 
 
 def test_only_the_latest_are_kept() -> None:
@@ -19,3 +20,6 @@ def test_addresses_that_strangers_cannot_dial() -> None:
     """An owner who publishes only such ones is told so."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")
+    assert is_local(through("192.168.1.4:7701")) and is_local(through("[fd00::1]:7701"))
+    behind_router = Contact(f"192.168.1.4:7700,{through('host.example:7701')}", "0" * 64)
+    assert not all(map(is_local, behind_router.address.split(",")))

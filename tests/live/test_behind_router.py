@@ -1,0 +1,167 @@
+"""What a node does with --meet and --open-port. The router and the meeting points are mocks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from gossip import spec
+from gossip.cli import node
+from gossip.commands.background import words_of
+from gossip.errors import NetworkError, SpecError
+from gossip.live import behind_router
+from gossip.live.behind_router import BehindRouter
+from gossip.live.node_folder import NodeOptions, find_home, router_options
+from gossip.live.node_start import LiveNode, as_before, machine_of, to_remember
+from gossip.net.security import KeyPair
+from gossip.protocol.interface.routes import through
+from gossip.spec.sections import NodeSpec
+
+OUTSIDE, POINT, OTHER_POINT = "198.51.100.7:7700", "meet.example:7701", "other.example:7701"
+SEED = f"192.168.1.10:7700,{through(OTHER_POINT)}"
+
+
+@dataclass
+class World:
+    """A transport, its router and its meeting points in one."""
+
+    endpoint: str = "tcp://[::]:7700"
+    refusal: str = ""  # the router's
+    problem: str = ""  # with the meeting points
+    protocol: str = "PCP"
+    mapped: str = ""
+    open_ports: list[int] = field(default_factory=list)
+    points: list[str] = field(default_factory=list)
+    said: list[str] = field(default_factory=list)
+
+    def wait_at(self, points: list[str]) -> None:
+        self.points = points
+
+    def set_mapped_address(self, address: str) -> None:
+        self.mapped = address
+
+    def meeting_problem(self, timeout_s: float) -> str:
+        return self.problem
+
+    def mapping(self, port: int, on_change: Callable[[str], None]) -> World:
+        self.open_ports.append(port)
+        return self
+
+    def open(self) -> str:
+        if self.refusal:
+            raise NetworkError(self.refusal)
+        return OUTSIDE
+
+    def close(self) -> None:
+        self.open_ports.clear()
+
+    def start(self, *seeds: str, advertise: str = "", **options: Any) -> BehindRouter:
+        router = BehindRouter(self, NodeOptions(**options), NodeSpec(advertise=advertise))  # type: ignore[arg-type]
+        router.open(seeds, self.said.append, begins=not seeds)
+        return router
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    made = World()
+    monkeypatch.setattr(behind_router, "PortMapping", made.mapping)
+    return made
+
+
+def test_by_default_neither_a_router_nor_a_meeting_point_is_asked(world: World) -> None:
+    world.start()
+    assert world == World()
+
+
+def test_a_port_is_open_from_the_start_until_the_node_leaves(world: World) -> None:
+    router = world.start(open_port=True)
+    assert (world.open_ports, world.mapped) == ([7700], OUTSIDE)
+    assert world.said == [f"opened port {OUTSIDE} at the router (PCP); it is closed when this node leaves"]
+    router.close()
+    assert not world.open_ports
+
+
+def test_a_refused_port_stops_only_a_founder_without_another_way_in(world: World) -> None:
+    world.refusal = "the router refused"
+    with pytest.raises(NetworkError, match="the router refused"):
+        world.start(open_port=True)
+    world.start(open_port=True, meet=(POINT,))
+    world.start(SEED, open_port=True)
+    assert world.said == ["goes on without an open port: the router refused"] * 2
+    assert not world.open_ports and not world.mapped
+
+
+def test_no_port_is_opened_to_a_node_that_listens_on_loopback(world: World) -> None:
+    world.endpoint = "tcp://[::ffff:127.0.0.1]:7700"
+    with pytest.raises(NetworkError, match="a router cannot reach"):
+        world.start(open_port=True)
+
+
+def test_a_dead_meeting_point_stops_only_a_founder(world: World) -> None:
+    world.problem = "no answer"
+    with pytest.raises(NetworkError, match="--meet: no answer; expected a machine that runs `gossip meet`"):
+        world.start(meet=(POINT,))
+    world.start(SEED, meet=(POINT,))
+    assert world.said == ["goes on without a meeting point, and keeps trying: no answer"]
+
+
+@pytest.mark.parametrize(
+    ("options", "points"),
+    [
+        ({}, [OTHER_POINT]),
+        ({"meet": (POINT,)}, [POINT, OTHER_POINT]),
+        ({"meet": ("none",)}, []),
+        ({"advertise": "none"}, []),
+        ({"advertise": "none", "meet": (POINT,)}, [POINT]),
+    ],
+)
+def test_a_joiner_waits_at_its_tickets_meeting_points(world: World, options: dict[str, Any], points: list[str]) -> None:
+    world.start(SEED, **options)
+    assert world.points == points
+
+
+@contextlib.contextmanager
+def founder(options: NodeOptions) -> Iterator[LiveNode]:
+    experiment = spec.load(Path("two-machines"))
+    with LiveNode(KeyPair.new(), options, machine_of(options, experiment, joins=False), None) as live:
+        live.enter(experiment, None)
+        yield live
+
+
+def test_a_ticket_holds_the_routers_address_and_the_local_one(world: World) -> None:
+    """Most routers do not forward what a flatmate sends to their outside address."""
+    with founder(NodeOptions(listen="0", open_port=True)) as live:
+        outside, local, *_ = live.transport.address.split(",")
+        assert outside == OUTSIDE and world.open_ports == [int(local.rpartition(":")[2])]
+    assert not world.open_ports
+
+
+def test_a_restart_keeps_both_options_until_they_are_withdrawn(tmp_path: Path) -> None:
+    with founder(NodeOptions(listen="127.0.0.1:0", run_dir=tmp_path / "run")) as live:
+        live.open_folder()
+        live.folder.note(node=to_remember(NodeOptions(meet=(POINT,), open_port=True), NodeSpec(), ""))
+    home = find_home(NodeOptions(run_dir=tmp_path / "run"), None)
+    home.leave()
+    assert home.past is not None
+    kept, withdrawn = (
+        as_before(each, home.past) for each in (NodeOptions(), NodeOptions(meet=("none",), open_port=False))
+    )
+    assert (kept.meet, kept.open_port, withdrawn.meet, withdrawn.open_port) == ((POINT,), True, ("none",), False)
+
+
+@pytest.mark.parametrize("flag", [[], ["--open-port"], ["--no-open-port"]])
+def test_a_detached_node_gets_both_options(flag: list[str]) -> None:
+    context: click.Context = node.make_context("node", ["--meet", "meet.example, other.example", *flag, "--detach"])
+    assert words_of(context) == [*flag, "--meet", POINT, "--meet", OTHER_POINT]
+
+
+def test_python_calls_take_one_meeting_point_or_several() -> None:
+    assert router_options("meet.example", None)["meet"] == router_options([POINT], True)["meet"] == (POINT,)
+    with pytest.raises(SpecError, match="open_port=7700: expected True or False"):
+        router_options((), 7700)  # type: ignore[arg-type]
