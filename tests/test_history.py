@@ -13,7 +13,7 @@ import gossip
 from gossip import history
 from gossip.apps.board.run_state import OpenRuns
 from gossip.deploy.ssh.remote.folders import NodeFolder
-from gossip.history import MOMENTS_MAX, WHOLE_BYTES, RunHistory, parse_event
+from gossip.history import MOMENTS_MAX, WHOLE_BYTES, NodeHistory, RunHistory, parse_event
 from gossip.live.status import report_past
 from gossip.observe import Event
 from gossip.runs import RunFolder
@@ -200,3 +200,11 @@ def test_the_present_of_a_long_log_is_told_by_few_lines(tmp_path: Path, monkeypa
     }  # fmt: skip
     for name, node in full.nodes.items():
         assert brief.nodes[name].figures == node.figures, name
+
+
+def test_a_link_is_relayed_until_it_ends_or_comes_back_direct() -> None:
+    node = NodeHistory("n")
+    for peer, route in (("a", "relayed"), ("b", "relayed"), ("c", "relayed"), ("d", "dialed"), ("b", "punched")):
+        node.on_event({"t": 1.0, "node": "n", "event": "link_up", "peer": peer, "route": route})
+    node.on_event({"t": 2.0, "node": "n", "event": "link_down", "peer": "c"})
+    assert (node.links, node.relayed) == ({"a", "b", "d"}, {"a"})

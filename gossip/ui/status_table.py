@@ -82,8 +82,8 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
             yield f"{node['name']} is cut off from {counted(lost, 'member')}: its model is not the swarm's"
     if any(node["state"] == UNHEARD for node in nodes):
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
-    if relayed := [node["name"] for node in living if node.get("relayed_links")]:
-        yield f"links: some of {some_of(relayed)} are relayed by a meeting point, the others are direct"
+    if relayed := [f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in living if n.get("relayed_links")]:
+        yield f"links: relayed by a meeting point: {some_of(relayed)}; all others direct"
     elif any(node["links"] for node in living):
         yield "links: all direct"
 
@@ -110,7 +110,7 @@ def _past_lines(report: Report) -> list[str]:
     if states and states <= set(ENDS):
         how_it_is = "is over" if "finished" in states else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
-            how_it_is = "has ended here, cut off from the swarm"
+            how_it_is += " here, cut off from the swarm"
     at = swarm["last_event"]
     when = (
         f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}, {duration(time.time() - at)} ago" if at else "never"

@@ -7,18 +7,20 @@ import json
 import re
 import time
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from rich.console import Console
 
 from gossip.errors import GossipError
-from gossip.live.status import _absent, _claimed, _node, _swarm, current_report, names_in, report_past
+from gossip.live.status import _absent, _claimed, _node, _swarm, current_report, names_in, report_now, report_past
 from gossip.net.client import Seen
-from gossip.net.member_names import Claim
+from gossip.net.member_names import Claim, MemberNames
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, load
-from gossip.ui.status_table import StatusTable
+from gossip.ui.status_table import StatusTable, headlines
 
 A, B = b"a" * 32, b"b" * 32
 T = 1_700_000_000.0  # unix seconds
@@ -176,3 +178,17 @@ def test_the_table_shows_versions_and_names_as_plain_text(experiment: Experiment
     for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* <0\.4\.0", r"63636363 \? .* \?"):
         assert re.search(row, text), text
     assert "<0.4.0: these members do not tell their version" in text and "?: no member" in text
+
+
+def test_members_that_a_cut_off_node_remembers_are_not_counted(experiment: Experiment) -> None:
+    alone = seen(phase=Phase.TRAINING, cut_off_from=1, samples_per_s=10.0)
+    members = {A: alone, B: seen(B, phase=Phase.TRAINING, samples_per_s=10.0, links=2, relayed_links=1)}
+    known = {"members": members, "living": members.values, "experiment": experiment, "names": MemberNames()}
+    client: Any = SimpleNamespace(banned=[], registers={}, **known)
+    report = report_now(client, {})
+    assert (report["swarm"]["members"], report["swarm"]["samples_per_s"]) == (1, 10.0)
+    told = [(node["state"], node["cut_off_from"], node["relayed_links"]) for node in report["nodes"]]
+    assert told == [("alive", 1, 0), ("unheard", 0, 1)]
+    assert "61616161 is cut off from 1 member: its model is not the swarm's" in headlines(report)
+    members[B] = seen(B, told_by=B, phase=Phase.TRAINING)
+    assert report_now(client, {})["swarm"]["members"] == 2, "it has answered us itself"

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from gossip.protocol.interface.routes import through
 from gossip.ui.status_table import StatusTable, headlines
 
 
@@ -94,3 +95,11 @@ def test_a_long_path_is_not_broken() -> None:
 def test_what_others_chose_cannot_steer_the_terminal() -> None:
     text = "\n".join(drawn(now(node("[/x]\x1b[2J", address="\x1b[2J:1")), 120))
     assert "[/x]?[2J" in text and "\x1b" not in text
+
+
+def test_relayed_links_get_a_column_and_a_meeting_point_its_own_address() -> None:
+    far = node("n1", links=3, relayed_links=2, address=through("meet.example:7701"))
+    text = "\n".join(drawn(now(node("n0"), far), 140))
+    assert "layed" in text and "meeting point meet.example:7701" in text and ".invalid" not in text
+    assert "links: relayed by a meeting point: 2 of 3 at n1; all others direct" in text
+    assert "layed" not in "\n".join(drawn(now(node("n0")), 140))
