@@ -13,10 +13,24 @@ from gossip.live.fetcher import Fetcher, Timeouts
 from gossip.net.address_turns import meeting_points_s
 from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, Seen, SwarmClient
 from gossip.net.security import Permit
-from gossip.protocol.interface.messages import PIECE_BYTES, MembersRequest, PayloadKind, Status, WorkRequest
-from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
+from gossip.protocol.connections.targets import is_forbidden, is_numeric
+from gossip.protocol.interface.messages import (
+    PIECE_BYTES,
+    Feature,
+    Introduction,
+    IntroductionRequest,
+    MembersRequest,
+    Message,
+    Neighbours,
+    PayloadKind,
+    Status,
+    WorkRequest,
+)
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
 DIAL_S = 5.0  # for a link to a member
+INTRODUCERS_MAX = 8  # members that are asked to introduce us to one that cannot be dialed
+PUNCHES_MAX = 2  # per member: a further one would fail at the same routers
 # For the first piece, and for each further one. A member computes one gradient for it, after the step in hand. To make
 # up for thousands of steps takes longer, unless they take less than a millisecond.
 FIRST_S, PIECE_S = 10.0, 10.0
@@ -57,6 +71,8 @@ class Auditor(SwarmClient):
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint]) -> None:
         self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
+        self._introducers: dict[bytes, str] = {}  # members that can introduce us, and where we see them: IP:PORT
+        self._answers: dict[bytes, Introduction | Neighbours] = {}  # their latest, to an IntroductionRequest
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
@@ -91,9 +107,48 @@ class Auditor(SwarmClient):
         """Link with a member. Returns why that cannot be, or ""."""
         key = seen.update.key
         self._unreachable.pop(key, None)
-        self._dials.dial(key, seen.update.address)
-        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_s(seen.update.address))
+        self._dial(seen)
+        if key not in self._linked:
+            self._get_introduced(key)
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
+
+    def _dial(self, seen: Seen) -> None:
+        key, addresses = seen.update.key, seen.update.address
+        self._dials.dial(key, addresses)
+        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_s(addresses))
+
+    def _get_introduced(self, key: bytes) -> None:
+        """Punch a link to a member that cannot be dialed. Asks linked members first, then others that can be dialed."""
+        others = [seen for seen in self.living() if seen.update.key in self._linked]
+        others += [seen for seen in self.living() if seen.update.key not in self._linked and seen.update.address]
+        punches = 0
+        for other in [seen for seen in others if seen.update.key != key][:INTRODUCERS_MAX]:
+            self._dial(other)
+            if (introduction := self._introduction(other.update.key, key)) is not None:
+                self._punch(introduction)
+                punches += 1
+            if key in self._linked or punches == PUNCHES_MAX:
+                return
+        self._unreachable.setdefault(key, ": it has no address, and no member could introduce us to it")
+
+    def _introduction(self, introducer: bytes, key: bytes) -> Introduction | None:
+        """Ask for one. None if it is declined, or names another member or an address that must not be dialed."""
+        if introducer not in self._introducers or introducer not in self._linked:
+            return None
+        self._answers.pop(introducer, None)
+        self._send((introducer,), IntroductionRequest(key))
+        self._wait(lambda: introducer in self._answers or introducer not in self._linked, ANSWER_TIMEOUT_S)
+        answer = self._answers.get(introducer)
+        if not isinstance(answer, Introduction) or answer.peer != key or not is_numeric(answer.address):
+            return None
+        return None if is_forbidden(answer.address, self._introducers[introducer]) else answer
+
+    def _punch(self, introduction: Introduction) -> None:
+        key = introduction.peer
+        self._unreachable.pop(key, None)
+        self._transport.punch(key, introduction.address, introduction.dials)
+        self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_PATIENCE_S)
+        self._unreachable[key] = ": the routers let no direct link through; try from a machine with a public address"
 
     def _status_of(self, key: bytes) -> Status:
         """What a linked member says of itself: others could make it claim anything. Nothing if it does not tell."""
@@ -139,4 +194,11 @@ class Auditor(SwarmClient):
     def _on_event(self, event: WireEvent) -> None:
         if isinstance(event, LinkRefused):
             self._unreachable[event.peer] = f": {event.code}, {event.reason}"
+        if isinstance(event, LinkUp) and event.seen and event.greeting.supports(Feature.INTRODUCES):
+            self._introducers[event.peer] = event.seen
         super()._on_event(event)
+
+    def _on_message(self, peer: bytes, message: Message) -> None:
+        if isinstance(message, Introduction | Neighbours):
+            self._answers[peer] = message
+        super()._on_message(peer, message)
