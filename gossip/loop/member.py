@@ -197,8 +197,8 @@ class LoopMember:
 
     @property
     def members(self) -> int:
-        """How many train now, this one included."""
-        return len(self._node.members)
+        """How many train now, this one included; 1 while it is cut off from the others."""
+        return 1 if self._node.cut_off_from else len(self._node.members)
 
     @property
     def rate_scale(self) -> float:
@@ -325,10 +325,11 @@ class LoopMember:
             nonlocal models
             found, models = self._node.mean_with(own, within_s)
             self._node.refresh()
-            if models < min(self.members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
+            members = len(self._node.members)
+            if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
                 held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
-                    f"swarm.mean() could not reach {self.members - models} of the {self.members} members within "
+                    f"swarm.mean() could not reach {members - models} of the {members} members within "
                     f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
                     stacklevel=6,
                 )

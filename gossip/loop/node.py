@@ -83,6 +83,7 @@ class BackgroundNode:
         self.rate_scale = 1.0
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
+        self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = loop.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -218,6 +219,10 @@ class BackgroundNode:
             accuracy = self._loop.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
+            if result.get("cut_off_from"):
+                self._options.on_notice(
+                    "this member has ended cut off from the others, so its model is not the swarm's"
+                )
             live.folder.note(result=result)
 
     def _unlock(self) -> None:
@@ -254,8 +259,16 @@ class BackgroundNode:
         if time.monotonic() >= self._ticket_at:
             self._ticket_at = time.monotonic() + TICKET_EVERY_S
             self._renew_ticket(node)
+        self._tell_if_cut_off(node.membership.cut_off_from)
         self._loop.is_alone = not node.links.up
         self._loop.on_counted(node.life.done.steps)
+
+    def _tell_if_cut_off(self, members: int) -> None:
+        if members and not self.cut_off_from:
+            self._options.on_notice("no link to any other member: this one is cut off, and keeps trying to reach them")
+        elif self.cut_off_from and not members:
+            self._options.on_notice("this member is no longer cut off")
+        self.cut_off_from = members
 
     def _renew_ticket(self, node: Node) -> None:
         """Let the ticket name members that train now, those first that we are linked with."""

@@ -20,7 +20,6 @@ from gossip.kernels.blocks import BLOCK
 from gossip.live.fetcher import Fetcher, Reply
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.mirror import Vector
-from gossip.net.join import connect_s_of
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
@@ -54,15 +53,14 @@ def mean_with(
 
 
 class _Routes:
-    """Reaches each member over the node's link with it; where there is none, at one of its addresses after another."""
+    """Reaches each member over the node's link with it; where there is none, by dialing it once."""
 
     def __init__(
         self, links: MemberLinks, transport: ZmqTransport, spec_hash: bytes, asked: Sequence[Endpoint], mean: _Mean
     ) -> None:
         self._links, self._transport, self._mean = links, transport, mean
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._on_event)
-        self._addresses = {key: addresses.split(",") if addresses else [] for addresses, key in asked}
-        self._untried = {key: iter(addresses) for key, addresses in self._addresses.items()}
+        self._undialed = {key: addresses for addresses, key in asked}
         self._from_links: queue.SimpleQueue[Reply | LinkDown] = queue.SimpleQueue()
 
     def request(self, peer: bytes, index: int) -> None:
@@ -89,10 +87,10 @@ class _Routes:
         match event:
             case LinkUp(peer=peer):
                 self._mean.ask_again(peer, 0.0)
-            case LinkDown(peer=peer) | LinkRefused(peer=peer) if self._mean.awaits(peer):
-                if address := next(self._untried[peer], ""):
+            case LinkDown(peer=peer) | LinkRefused(peer=peer):
+                if addresses := self._undialed.pop(peer, ""):
                     self._mean.ask_again(peer, math.inf)
-                    self._transport.dial(peer, address, connect_s_of(address, self._addresses[peer]))
+                    self._fetcher.dial(peer, addresses)
                 else:
                     self._mean.forget(peer)
 
@@ -113,9 +111,6 @@ class _Mean:
     @property
     def awaits_some(self) -> bool:
         return bool(self._left)
-
-    def awaits(self, peer: bytes) -> bool:
-        return peer in self._left
 
     def ask(self, request: Callable[[bytes, int], None], now: float) -> float:
         """Ask those whose time has come for their next fragments. Returns when to ask again."""

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from gossip.errors import NetworkError
+from gossip.net.address_turns import MEETING_POINT_S
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
@@ -22,7 +23,6 @@ REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of 
 # Least time for one TCP connection. Where three of a seed's four addresses never answer, the fourth is tried in time.
 CONNECT_S_MIN = 0.75
 REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
-THROUGH_POINT_S = 10.0  # for a dial through a meeting point: the call, the punch and the relay take about 6 s
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
 MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", "NOT_THERE", "BUSY", "NO_RELAY"})
@@ -33,7 +33,7 @@ ADVICE = (
 )
 
 
-def connect_s_of(address: str, addresses: Sequence[str]) -> float:
+def _connect_s_of(address: str, addresses: Sequence[str]) -> float:
     """How long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
     if meeting_point_of(address):
         return DIAL_PATIENCE_S
@@ -59,12 +59,12 @@ class _Seed:
         """The longest that it takes to try each meeting point once; 0 once that is done, or where there is none."""
         if self.is_final or all(address in self.refused for address in self._through_points):
             return 0.0
-        return sum(THROUGH_POINT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses)
+        return sum(MEETING_POINT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses)
 
     def dial(self, transport: ZmqTransport) -> None:
         self.dial_at = float("inf")  # until this dial is refused
         address = self.addresses[self._address_index]
-        transport.dial(self.key, address, connect_s_of(address, self.addresses))
+        transport.dial(self.key, address, _connect_s_of(address, self.addresses))
 
     def on_refused(self, refusal: LinkRefused, now: float) -> None:
         self.refused[refusal.address] = refusal

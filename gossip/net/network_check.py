@@ -16,8 +16,9 @@ from typing import Any
 from gossip import spec
 from gossip.errors import GossipError, NetworkError, PeerError
 from gossip.net import wire
+from gossip.net.address_turns import MEETING_POINT_S
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
-from gossip.net.join import MAY_PASS, REGISTER_S, THROUGH_POINT_S
+from gossip.net.join import MAY_PASS, REGISTER_S
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
@@ -162,7 +163,7 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
             return
     transport.dial(key, address)
     verdict, name = (
-        _verdict(transport, key, THROUGH_POINT_S if point else LINK_TIMEOUT_S),
+        _verdict(transport, key, MEETING_POINT_S if point else LINK_TIMEOUT_S),
         f"hello {described(address)}",
     )
     if isinstance(verdict, LinkUp):

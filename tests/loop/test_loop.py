@@ -33,6 +33,7 @@ from gossip.mixing.peer_stats import PeerStats
 from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
+from gossip.protocol import isolation
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.wire_events import LinkDown
 from gossip.runs.swarmfile import read_swarm_file
@@ -327,6 +328,18 @@ def test_the_mean_includes_a_member_that_nobody_can_dial(tmp_path: Path) -> None
                 first.mean(within_s=0.0) as models,
             ):
                 assert models == 1 and said[0].filename == __file__
+
+
+def test_a_member_says_when_it_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The only other member ends without a goodbye."""
+    monkeypatch.setattr(isolation, "GRACE_S", 0.05)
+    said: list[str] = []
+    with LoopMember(model(Weights()), options(tmp_path / "a", on_notice=said.append), 10**6, "a") as first:
+        other = LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "b")
+        wait_until(lambda: first.members == 2)
+        other._node.stop_to_restart()
+        wait_until(lambda: first.members == 1)
+    assert "this one is cut off" in said[0] and "its model is not the swarm's" in said[-1]
 
 
 def test_steps_are_a_whole_number(tmp_path: Path) -> None:
