@@ -13,6 +13,7 @@ from pathlib import Path
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.net.security import Permit, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
+from gossip.protocol.interface.routes import meeting_point_of
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, SwarmFile, read_swarm_file
 from gossip.spec.addresses import is_address, typed_addresses
@@ -136,7 +137,12 @@ def _at(address: str) -> FoundSwarm:
         except GossipError:
             continue  # a damaged run must not end the search
         there = [endpoint for endpoint in found.endpoints if address in endpoint[0].lower().split(",")]
-        there += [endpoint for endpoint in found.endpoints if endpoint[0] in own and endpoint[0].endswith(f":{port}")]
+        there += [endpoint for endpoint in found.endpoints if endpoint[0] in own and _has_port(endpoint[0], port)]
         if there:
             return replace(found, endpoints=tuple(dict.fromkeys([*there, *found.endpoints])))
     raise NetworkError(f"{address}: no run under {RUNS}/ knows a member there; give the run's folder, or a ticket")
+
+
+def _has_port(addresses: str, port: str) -> bool:
+    """Whether a node with these addresses has this port itself. That of a meeting point does not count."""
+    return any(each.endswith(f":{port}") and not meeting_point_of(each) for each in addresses.split(","))

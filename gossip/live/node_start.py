@@ -34,7 +34,7 @@ from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Endpoint
 from gossip.spec import Experiment
-from gossip.spec.addresses import NONE
+from gossip.spec.addresses import NONE, with_meeting_points
 from gossip.spec.sections import NodeSpec
 
 ANYWHERE = "tcp://*:0"
@@ -165,7 +165,11 @@ def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | No
     if options.secret_file is None:
         return None, parse_ticket(options.ticket) if options.ticket else None
     secret = read_shared_secret(options.secret_file, may_create=begins and not options.ticket)
-    return secret, secret.ticket(options.ticket, now=time.time()) if options.ticket else None
+    if not options.ticket:
+        return secret, None
+    ticket, points = secret.ticket(options.ticket, now=time.time()), [each for each in options.meet if each != NONE]
+    # No ticket tells where the first node waits, so it is looked for at our own meeting points too.
+    return secret, replace(ticket, seeds=tuple((with_meeting_points(at, points), key) for at, key in ticket.seeds))
 
 
 def enter(

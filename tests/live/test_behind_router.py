@@ -18,7 +18,7 @@ from gossip.errors import NetworkError, SpecError
 from gossip.live import behind_router
 from gossip.live.behind_router import BehindRouter
 from gossip.live.node_folder import NodeOptions, find_home, router_options
-from gossip.live.node_start import LiveNode, as_before, machine_of, to_remember
+from gossip.live.node_start import LiveNode, as_before, invitation, machine_of, to_remember
 from gossip.net.security import KeyPair
 from gossip.protocol.interface.routes import through
 from gossip.spec.sections import NodeSpec
@@ -165,3 +165,9 @@ def test_python_calls_take_one_meeting_point_or_several() -> None:
     assert router_options("meet.example", None)["meet"] == router_options([POINT], True)["meet"] == (POINT,)
     with pytest.raises(SpecError, match="open_port=7700: expected True or False"):
         router_options((), 7700)  # type: ignore[arg-type]
+
+
+def test_with_a_secret_the_first_node_is_looked_for_at_our_meeting_points(tmp_path: Path) -> None:
+    invitation(NodeOptions(secret_file=tmp_path / "secret"), begins=True)
+    _, ticket = invitation(NodeOptions(secret_file=tmp_path / "secret", ticket="a:7700", meet=(POINT,)), begins=False)
+    assert ticket is not None and ticket.seeds[0][0] == f"a:7700,{through(POINT)}"
