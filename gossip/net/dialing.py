@@ -6,17 +6,15 @@ the holder of that key can finish the handshake.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 
 import zmq
-from zmq.utils import z85
 
 from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
+from gossip.net.attempts import Attempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.name_lookup import host_of
 from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, KeyPair, Welcome, parse_reply, routing_id_with
@@ -24,15 +22,17 @@ from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
     Message,
-    close_monitored,
     messages,
     monitor_events,
-    open_monitored,
     queue,
 )
+from gossip.net.source_port import SourcePort
+from gossip.net.ways import Way
 from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
+    PUNCH_S,
     AddressTried,
     FramesDropped,
     LinkDown,
@@ -43,7 +43,6 @@ from gossip.protocol.interface.wire_events import (
 
 # From the dial to the welcome. Short enough to report a wrong ticket or a dead seed within 5 s, end to end.
 DIAL_TIMEOUT_S = DIAL_PATIENCE_S
-TURNS_MAX = 1_024  # addresses that are remembered to be dialed by the detour next
 
 # The stages of a link before it is up, in their order, and what it means if it ends there.
 _FAILURES = {
@@ -52,96 +51,17 @@ _FAILURES = {
     "that node has a new key, or another program has its port now), or it bans ours, or it is still starting",
     "NO_WELCOME": "it did not answer our hello",
 }
-
-
-class Detour:
-    """Another way to members that this machine cannot reach by itself."""
-
-    def __init__(self, lead: Callable[[str], str]) -> None:
-        """lead(IP:PORT) -> the IP:PORT to dial in its place. It may raise OSError."""
-        self.lead = lead
-        # IP:PORT that did not answer us directly. The next dial takes the detour alone: all of its time may be needed.
-        self._turns: dict[str, bool] = {}
-
-    def begin_turn(self, number: str) -> None:
-        self._turns[number] = True
-        if len(self._turns) > TURNS_MAX:
-            del self._turns[next(iter(self._turns))]
-
-    def end_turn(self, number: str) -> bool:
-        """Whether this dial takes the detour alone. The one after it does not."""
-        return self._turns.pop(number, False)
-
-
-class _Attempts:
-    """Connects to the IP addresses of one host, one after the other, each with a new socket; then by the detour.
-
-    An open socket is registered with `poller`. Raises ZMQError where the process may have no more sockets.
-    """
-
-    def __init__(
-        self,
-        context: zmq.Context,
-        poller: zmq.Poller,
-        keys: KeyPair,
-        peer: bytes,
-        detour: Detour | None = None,
-        greeting: Greeting | None = None,
-    ) -> None:
-        self._greeting = greeting
-        self._context, self._poller, self._keys, self._peer, self._detour = context, poller, keys, peer, detour
-        self._untried: list[tuple[str, Detour | None]] = []
-        self.share = 1.0  # of the dial's time: what each IP address gets
-        self._use(*open_monitored(context, zmq.DEALER, keys))
-
-    def begin(self, numbers: Sequence[str]) -> None:
-        """Connect to the first of `numbers`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
-        detour = self._detour
-        turns = [number for number in numbers if detour.end_turn(number)] if detour else []
-        ways = [detour] if turns else [None, detour] if detour else [None]
-        self._untried = [(number, way) for way in ways for number in turns or numbers]
-        self.share = 1 / len(self._untried)
-        self._connect(*self._untried.pop(0))
-
-    def try_next(self) -> bool:
-        """Connect to the next IP address; False if there is none."""
-        while self._untried:
-            number, way = self._untried.pop(0)
-            if way is not None:
-                way.begin_turn(number)
-            with contextlib.suppress(zmq.ZMQError):
-                opened = open_monitored(self._context, zmq.DEALER, self._keys)
-                self.close(0)
-                self._use(*opened)
-                self._connect(number, way)
-                return True
-        return False
-
-    def _connect(self, number: str, detour: Detour | None) -> None:
-        try:
-            place = detour.lead(number) if detour else number
-        except OSError as error:
-            raise zmq.ZMQError(errno.EHOSTUNREACH) from error
-        self.socket.connect(f"tcp://{place}")
-
-    def close(self, linger_s: float) -> None:
-        self._poller.unregister(self.socket)
-        self._poller.unregister(self.monitor)
-        close_monitored(self.socket, self.monitor, linger_s)
-
-    def _use(self, socket: zmq.Socket, monitor: zmq.Socket) -> None:
-        socket.curve_serverkey = z85.encode(self._peer)
-        if self._greeting is not None:
-            socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._greeting))
-        self.socket, self.monitor = socket, monitor
-        self._poller.register(socket, zmq.POLLIN)
-        self._poller.register(monitor, zmq.POLLIN)
+_FAILURES_BY_ROUTE = {
+    (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
+    (Route.RELAYED, "UNREACHABLE"): "the meeting point takes no connection for its relay",
+    (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
+}
 
 
 class Trial:
     """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link.
 
-    numbers: the IP addresses of `address`, once they are looked up. Raises ZMQError if there is no socket left.
+    numbers: the IP addresses of `address`, once they are looked up; or the way to take. Raises ZMQError.
     """
 
     def __init__(
@@ -151,7 +71,7 @@ class Trial:
         keys: KeyPair,
         peer: bytes,
         address: str,
-        numbers: Future[list[str]],
+        numbers: Future[list[str]] | Way,
         now: float,
         detour: Detour | None = None,
     ) -> None:
@@ -160,8 +80,15 @@ class Trial:
         self._end = now + DIAL_TIMEOUT_S
         self.deadline = self._end  # for the current IP address
         self._code = "UNREACHABLE"  # the result if nothing more happens
-        self._numbers: Future[list[str]] | None = numbers
-        self._attempts = _Attempts(context, poller, keys, peer, detour)
+        self._numbers = None if isinstance(numbers, Way) else numbers
+        self._attempts = Attempts(context, poller, keys, peer, detour)
+        if isinstance(numbers, Way):
+            self.deadline = now + PUNCH_S if numbers.route is Route.PUNCHED else self._end
+            try:
+                self._attempts.follow(numbers)
+            except zmq.ZMQError:
+                self.close()
+                raise
 
     def outcome(self, now: float) -> AddressTried | None:
         """The result, or None while there is none yet."""
@@ -173,7 +100,8 @@ class Trial:
                 return AddressTried(self.peer, self.address, self._code)
             self.deadline = now + (self._end - now) * self._attempts.share
         has_failed = now >= self.deadline
-        for event, _ in monitor_events(self._attempts.monitor):
+        for event, fd in monitor_events(self._attempts.monitor):
+            self._attempts.on_event(event, fd)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return AddressTried(self.peer, self.address, "")
             if event == zmq.EVENT_CONNECTED:
@@ -200,7 +128,7 @@ class DialedLink:
         keys: KeyPair,
         peer: bytes,
         address: str,
-        numbers: Future[list[str]],
+        numbers: Future[list[str]] | Way,
         hello: bytes,
         intake: Intake,
         now: float,
@@ -209,9 +137,11 @@ class DialedLink:
         is_member: bool = True,
         connect_s: float = DIAL_PATIENCE_S,
         detour: Detour | None = None,
+        source: SourcePort | None = None,
     ) -> None:
-        """numbers: the IP addresses of `address`, once they are looked up. Raises ZMQError if libzmq cannot dial.
+        """numbers: the IP addresses of `address`, once they are looked up; or the way to take.
 
+        Raises ZMQError if libzmq cannot dial. source: the port to dial from.
         is_member: the hello's permit is one that we made ourselves, just now. connect_s: timeout of the TCP connection;
         libzmq's own is the kernel's, two minutes.
         """
@@ -224,20 +154,31 @@ class DialedLink:
         self._connect_s = connect_s
         self._connect_by = math.inf  # set once the IP addresses are known
         self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
-        self._numbers: Future[list[str]] | None = numbers  # None once we connect
+        self._numbers = None if isinstance(numbers, Way) else numbers  # None once we connect
         self._hello = hello
         self._opening_bytes = len(routing_id_with(greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._intake = intake
         self._meter: LinkMeter | None = None
         self._inflow = tcp.Inflow(None, now)
-        self._attempts = _Attempts(context, poller, keys, peer, detour, greeting)
-        if numbers.done() and not numbers.exception():
-            try:
+        self._attempts = Attempts(context, poller, keys, peer, detour, greeting, source)
+        try:
+            if isinstance(numbers, Way):
+                self._follow(numbers, now)
+            elif numbers.done() and not numbers.exception():
                 self._begin(numbers.result(), now)
-            except zmq.ZMQError:
-                self.close(0, now)
-                raise
+        except zmq.ZMQError:
+            self.close(0, now)
+            raise
+
+    @property
+    def way(self) -> Way:
+        return self._attempts.way
+
+    @property
+    def is_punching(self) -> bool:
+        """Is this a punch that has no connection yet?"""
+        return self.way.route is Route.PUNCHED and self._stage == "UNREACHABLE"
 
     @property
     def socket(self) -> zmq.Socket:
@@ -252,6 +193,10 @@ class DialedLink:
         """When the current IP address is given up, unless it has got further by then."""
         return min(self._welcome_by, self._connect_by) if self._stage == "UNREACHABLE" else self._welcome_by
 
+    def stop_punching(self) -> None:
+        """Leave the pair of ports to a punch in the other direction. The dial still fails only at its deadline."""
+        self._attempts.stop()
+
     def send(self, frames: Sequence[bytes]) -> bool:
         return queue(self.socket, frames)
 
@@ -261,15 +206,18 @@ class DialedLink:
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
             self._meter = LinkMeter(self._intake.ledger, dialed=True, now=now)
             self._intake.ledger.record("sent", "handshake", self._opening_bytes)
+        for event, fd in events:
+            if connection := self._attempts.on_event(event, fd):
+                self._inflow = tcp.Inflow(connection, now)
         for message in messages(self.socket):
             self._inflow.on_message(message.wire_bytes)
             yield self._intake.receive(self.peer, message) if self.is_up else self._on_reply(message)
             if self.is_over:
                 return
         monitor = self.monitor
-        for event, fd in events:
+        for event, _ in events:
             if self.monitor is monitor:  # else we have gone on to the next IP address
-                yield from self._on_event(event, fd, now)
+                yield from self._on_event(event, now)
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
         if self._meter is not None:
@@ -294,6 +242,13 @@ class DialedLink:
         self._attempts.begin(numbers)
         self._say_hello(now)
 
+    def _follow(self, way: Way, now: float) -> None:
+        if way.route is Route.PUNCHED:
+            self._connect_s = PUNCH_S
+            self._welcome_by += PUNCH_S
+        self._attempts.follow(way)
+        self._say_hello(now)
+
     def _say_hello(self, now: float) -> None:
         """Queue the hello, always the link's first frame: libzmq sends it after the handshake.
 
@@ -310,7 +265,7 @@ class DialedLink:
 
     def _give_up(self, now: float) -> Iterator[WireEvent]:
         """Give up the current IP address, and go on to the next if there is one."""
-        if now < self._welcome_by and self._attempts.try_next():
+        if now < self._welcome_by and (self._attempts.try_any_port() or self._attempts.try_next()):
             self._stage = "UNREACHABLE"
             self._say_hello(now)
         else:
@@ -319,7 +274,7 @@ class DialedLink:
     def _what_failed(self) -> str:
         if self._numbers is not None:
             return f"the name {host_of(self.address)} is still being looked up; is this machine's name server up?"
-        return _FAILURES[self._furthest]
+        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), _FAILURES[self._furthest])
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
@@ -331,7 +286,9 @@ class DialedLink:
         if isinstance(reply, HelloRefusal):
             return self._fail(reply.code, self._reason(reply))
         self.is_up, self.welcome = True, reply
-        return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting)
+        route = self.way.route
+        seen = "" if route is Route.RELAYED or self._attempts.is_detour else tcp.seen(self._inflow.connection)
+        return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=seen)
 
     def _reason(self, refusal: HelloRefusal) -> str:
         """Why we were refused, for a person.
@@ -344,10 +301,9 @@ class DialedLink:
             )
         return refusal.reason
 
-    def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
+    def _on_event(self, event: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_CONNECTED:
             self._reach("NO_HANDSHAKE")
-            self._inflow = tcp.Inflow(tcp.connection_of(fd), now)
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._reach("NO_WELCOME")
         elif event in HANDSHAKE_FAILURES:

@@ -46,7 +46,9 @@ HANDSHAKE_FAILURES = (
 )
 
 
-def open_monitored(context: zmq.Context, kind: int, keys: KeyPair) -> tuple[zmq.Socket, zmq.Socket]:
+def open_monitored(
+    context: zmq.Context, kind: int, keys: KeyPair, events: int = zmq.EVENT_ALL
+) -> tuple[zmq.Socket, zmq.Socket]:
     """A socket, and its monitor, which reports its events. Raises ZMQError where the process has no sockets left."""
     opened = context.socket(kind)
     try:
@@ -54,7 +56,7 @@ def open_monitored(context: zmq.Context, kind: int, keys: KeyPair) -> tuple[zmq.
             opened.setsockopt(option, value)
         opened.curve_publickey = z85.encode(keys.public)
         opened.curve_secretkey = z85.encode(keys.secret)
-        return opened, opened.get_monitor_socket()
+        return opened, opened.get_monitor_socket(events)
     except zmq.ZMQError:
         opened.close(linger=0)  # left open it would keep the context from terminating
         raise

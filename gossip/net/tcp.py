@@ -7,6 +7,7 @@ descriptor it came through, and the socket's monitor names the descriptor that c
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import socket
 import sys
@@ -41,6 +42,27 @@ def checked_addresses(text: str) -> str:
 
 def _shown(text: str) -> str:
     return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
+
+
+def ip_of(number: str) -> str:
+    """The IP address in IP:PORT, without brackets."""
+    return number.rpartition(":")[0].strip("[]")
+
+
+def number_of(place: tuple) -> str:
+    """A socket address as IP:PORT, IPv6 in brackets and without its interface. libzmq writes IPv4 as ::ffff:IP."""
+    host = ipaddress.ip_address(place[0].partition("%")[0])
+    host = getattr(host, "ipv4_mapped", None) or host
+    return f"[{host}]:{place[1]}" if host.version == 6 else f"{host}:{place[1]}"
+
+
+def is_number(text: str) -> bool:
+    """Does `text` read IP:PORT, and not name a host?"""
+    try:
+        ipaddress.ip_address(ip_of(text))
+    except ValueError:
+        return False
+    return is_address(text)
 
 
 def source_address(family: int, target: str) -> str:
@@ -81,6 +103,18 @@ def connection_of(fd: int) -> Connection | None:
             return Connection(fd, ours.getsockname(), ours.getpeername())
     except OSError:
         return None
+
+
+def seen(connection: Connection | None) -> str:
+    """IP:PORT of a connection's other end; "" for none."""
+    return number_of(connection.remote) if connection is not None else ""
+
+
+def write(connection: Connection, data: bytes) -> None:
+    """Send a few bytes over a new connection that libzmq owns, unless it is closed already."""
+    with contextlib.suppress(OSError), shared(connection.fd) as ours:
+        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
+            ours.send(data)
 
 
 def cut(connection: Connection) -> None:

@@ -1,7 +1,7 @@
 """The engine's Transport port over ZeroMQ: dial, hang up and send; `poll` returns what has happened.
 
-Combines one Listener (listening.py) with a DialedLink for each peer we dialed (dialing.py). Two nodes may dial each
-other at once, and then have two links. The peer still comes up once, with the first link, and goes down with the last.
+Combines the links that we accept (incoming.py) with a DialedLink for each peer we dialed (dialing.py). Two nodes may
+dial each other at once, and then have two links. The peer still comes up with the first, and goes down with the last.
 Does not know what frames mean. Everything but `wake` may be called only on the thread that made the transport.
 """
 
@@ -19,10 +19,12 @@ import zmq
 from gossip import __version__
 from gossip.errors import NetworkError
 from gossip.net import tcp
+from gossip.net.accepting import LINGER_S
 from gossip.net.dialing import Detour, DialedLink, Trial
+from gossip.net.incoming import Incoming
 from gossip.net.interfaces import reachable_hosts
 from gossip.net.ledger import Ledger, message_bytes
-from gossip.net.listening import LINGER_S, Listener
+from gossip.net.listening import Listener
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import (
     MEMBER_PERMIT_S,
@@ -38,7 +40,10 @@ from gossip.net.security import (
     spec_hash,
 )
 from gossip.net.sockets import Intake
+from gossip.net.source_port import SourcePort
+from gossip.net.ways import Way
 from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     AddressChanged,
@@ -108,7 +113,8 @@ class ZmqTransport:
 
         self._context = zmq.Context()  # our own: the ZAP address exists once in each, and `close` ends all of it
         self._poller = zmq.Poller()
-        self._listener: Listener | None = None
+        self._source = SourcePort()
+        self._incoming = Incoming(self._context, self._poller, keys, self._intake, self._greeting)
         self._names = NameLookup(self.wake)
         self._dialed: dict[bytes, DialedLink] = {}
         self._trials: list[Trial] = []
@@ -143,16 +149,12 @@ class ZmqTransport:
 
     def listen(self, endpoint: str) -> None:
         """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
-        listener = Listener(self._context, self._keys, endpoint, self._intake, self._greeting)
-        self._listener = listener
+        listener = self._incoming.listen(endpoint)
         if self._says_where_it_listens:
             self._own = self._address_of(listener)
             self.address = self._advertised()
             self._addresses_at = self._clock() + ADDRESSES_EVERY_S
         self.endpoint = f"tcp://{listener.host}:{listener.port}"
-        for source in (listener.zap, listener.monitor, listener.socket):
-            self._poller.register(source, zmq.POLLIN)
-        self._admit()
 
     def wait_at(self, points: Sequence[str]) -> None:
         """Register at these meeting points, HOST:PORT each, until `close`, and advertise them. Does not wait."""
@@ -177,41 +179,20 @@ class ZmqTransport:
 
         No event follows if `peer` is up or being dialed already. connect_s: timeout of the TCP connection alone.
         """
-        if peer in self._dialed or self.is_up(peer):
-            return
-        try:
-            if peer == self.key:
-                raise NetworkError("this key is our own")
-            if refused_s := self._intake.guard.refused_for(peer, self._clock()):
-                raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
-            if len(self._dialed) >= LINKS_DIALED_MAX:
-                raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
-            hello = make_hello(self._permit_for(peer), self.key, peer, self._spec, self.address)
-            numbers = self._names.look_up(tcp.checked_address(address))
-            link = DialedLink(
-                self._context,
-                self._poller,
-                self._keys,
-                peer,
-                address,
-                numbers,
-                hello,
-                self._intake,
-                self._clock(),
-                greeting=self._greeting,
-                is_member=self._keys_of_swarm is not None,
-                connect_s=connect_s,
-                detour=self._detour,
-            )
-        except (NetworkError, zmq.ZMQError) as error:
-            self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", str(error)))
-            return
-        self._dialed[peer] = link
+        if peer not in self._dialed and not self.is_up(peer):
+            self._dial(peer, address, None, connect_s)
 
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
-        """Carry out a `Punch`."""
-        if dials:
-            self.dial(peer, address)
+        """Carry out a `Punch`. With `dials`, no event follows if `peer` is up or being dialed already."""
+        if not tcp.is_number(address):
+            if dials:
+                self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name"))
+            return
+        way = Way(Route.PUNCHED, address, self._source.port)
+        if not dials:
+            self._answer(peer, way, tcp.ip_of(address))
+        elif peer not in self._dialed and not self.is_up(peer):
+            self._dial(peer, address, way)
 
     def try_address(self, peer: bytes, address: str) -> None:
         """Test whether `peer` answers at `address`, without a link. AddressTried follows within 3 s."""
@@ -235,10 +216,8 @@ class ZmqTransport:
         dialed = self._dialed.get(peer)
         if dialed is not None and dialed.is_up:
             is_queued = dialed.send(frames)
-        elif self._listener is not None and self._listener.is_up(peer):
-            is_queued = self._listener.send(peer, frames)
         else:
-            return False
+            is_queued = self._incoming.send(peer, frames)
         if is_queued:
             self._ledger.record("sent", kind, message_bytes(frames))
         return is_queued
@@ -250,10 +229,9 @@ class ZmqTransport:
         self._trials.clear()
         for peer in list(self._dialed):
             self._drop_dialed(peer, LINGER_S if self._dialed[peer].is_up else 0)
-        if self._listener is not None:
-            self._listener.close(LINGER_S)
-            self._listener = None
+        self._incoming.close()
         self._context.term()
+        self._source.close()
         self._wake_reader.close()
         self._wake_writer.close()
 
@@ -266,20 +244,15 @@ class ZmqTransport:
         for fd in [fd for fd in self._watched if fd in ready]:
             self._watched[fd]()
         now = self._clock()
-        if self._listener is not None:
-            if self._listener.zap in ready:
-                self._listener.answer_zap(now)
-            if self._listener.socket in ready or self._listener.monitor in ready:
-                self._take(self._listener.read(now))
-            self._take(self._listener.on_time(now))
+        self._take(self._incoming.poll(ready, now))
         for link in list(self._dialed.values()):
             if link.socket in ready or link.monitor in ready:
                 self._take(link.read(now))
             if not link.is_over:
                 self._take(link.on_time(now))
-            if link.is_over:
+            if link.is_over or (link.is_punching and self.is_up(link.peer)):
                 self._drop_dialed(link.peer, 0)
-                if self._keys_refused[link.peer]:
+                if self._keys_refused[link.peer] and not self._is_introduced(link):
                     self.dial(link.peer, link.address)
         for trial in list(self._trials):
             if (tried := trial.outcome(now)) is not None:
@@ -313,8 +286,7 @@ class ZmqTransport:
 
     def ban(self, peer: bytes) -> None:
         """Close every link with this key, and never let it in again."""
-        if self._listener is not None:
-            self._listener.ban(peer)
+        self._incoming.admission.ban(peer)
         self.hang_up(peer)
 
     def is_up(self, peer: bytes) -> bool:
@@ -325,6 +297,59 @@ class ZmqTransport:
         link = self._dialed.get(peer)
         return link.welcome if link is not None else None
 
+    def _dial(self, peer: bytes, address: str, way: Way | None, connect_s: float = DIAL_PATIENCE_S) -> None:
+        """way: None for a plain dial of `address`."""
+        try:
+            self._check_may_dial(peer)
+            link = DialedLink(
+                self._context,
+                self._poller,
+                self._keys,
+                peer,
+                address,
+                way or self._names.look_up(tcp.checked_address(address)),
+                make_hello(self._permit_for(peer), self.key, peer, self._spec, self.address),
+                self._intake,
+                self._clock(),
+                greeting=self._greeting,
+                is_member=self._keys_of_swarm is not None,
+                connect_s=connect_s,
+                detour=self._detour,
+                source=self._source,
+            )
+        except (NetworkError, zmq.ZMQError) as error:
+            self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", str(error)))
+            return
+        self._dialed[peer] = link
+        self._settle_crossed_punches(link)
+
+    def _check_may_dial(self, peer: bytes) -> None:
+        """Raises NetworkError."""
+        if peer == self.key:
+            raise NetworkError("this key is our own")
+        if refused_s := self._intake.guard.refused_for(peer, self._clock()):
+            raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
+        if len(self._dialed) >= LINKS_DIALED_MAX:
+            raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
+
+    def _answer(self, peer: bytes, way: Way, host: str) -> None:
+        self._take(self._incoming.answer(peer, way, host, self._clock()))
+        if peer in self._dialed:
+            self._settle_crossed_punches(self._dialed[peer])
+
+    def _settle_crossed_punches(self, link: DialedLink) -> None:
+        """Two nodes that punch each other at once have one pair of ports for both links. The lower key dials."""
+        if link.is_punching and self._incoming.is_punching(link.way.number):
+            if self.key < link.peer:
+                self._incoming.stop_punching(link.way.number)
+            else:
+                link.stop_punching()
+
+    @staticmethod
+    def _is_introduced(link: DialedLink) -> bool:
+        """Has a member arranged this punch? We cannot repeat it with an earlier key; the next introduction will."""
+        return link.way.punches(link.address)
+
     def _take(self, happened: Iterable[WireEvent]) -> None:
         """Pass on only a peer's first LinkUp and last LinkDown, and add up what was dropped."""
         for event in happened:
@@ -332,6 +357,8 @@ class ZmqTransport:
                 case LinkRefused(peer=peer, code=code, dialed=True):
                     if code not in OTHER_KEY_CODES or not self._turn_key(peer):  # else it is dialed again at once
                         self._keys_refused.pop(peer, None)
+                        self._inputs.append(event)
+                    elif self._is_introduced(self._dialed[peer]):
                         self._inputs.append(event)
                 case LinkUp(peer=peer):
                     self._keys_refused.pop(peer, None)
@@ -357,15 +384,14 @@ class ZmqTransport:
     def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
         if peer in self._dialed:
             self._drop_dialed(peer, linger_s)
-        if self._listener is not None:
-            self._listener.hang_up(peer, self._clock(), linger_s)
+        self._incoming.hang_up(peer, self._clock(), linger_s)
         if self._links_up.pop(peer, 0):
             self._inputs.append(LinkDown(peer, reason))
 
     def _check_addresses(self, now: float) -> None:
         self._addresses_at = now + ADDRESSES_EVERY_S
-        if self._listener is not None and self._says_where_it_listens:
-            own = self._address_of(self._listener)
+        if self._incoming.listener is not None and self._says_where_it_listens:
+            own = self._address_of(self._incoming.listener)
             if own and not own.startswith("127."):  # all it has while it is offline
                 self._own = own
         if (address := self._advertised()) != self.address:
@@ -387,8 +413,7 @@ class ZmqTransport:
             return 0
         deadlines = [link.deadline for link in self._dialed.values() if not link.is_up]
         deadlines += [trial.deadline for trial in self._trials]
-        if self._listener is not None:
-            deadlines.append(self._listener.next_deadline())
+        deadlines.append(self._incoming.next_deadline())
         until_s = min(deadlines, default=math.inf) - self._clock()
         return math.ceil(1000 * max(0.0, min(timeout_s, until_s, WAIT_S_MAX)))
 
@@ -407,7 +432,7 @@ class ZmqTransport:
         return self._permit
 
     def _admit(self) -> None:
-        if self._listener is not None and self._keys_of_swarm is not None:
+        if self._keys_of_swarm is not None:
             file_hash = spec_hash(without_owner(self._spec))
             verifier = HelloVerifier(
                 self._keys_of_swarm,
@@ -417,4 +442,4 @@ class ZmqTransport:
                 file_hash,
                 backbone_in(self._spec),
             )
-            self._listener.admit(verifier, self._spec)
+            self._incoming.admission.admit(verifier, self._spec)

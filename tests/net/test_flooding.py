@@ -220,8 +220,8 @@ def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, mo
     guard = node._intake.guard
     while guard.allows_link("127.0.0.1", time.monotonic()):
         pass
-    poll_until(lambda: node._listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]
-    poll_until(lambda: not node._listener._ignored, node)  # type: ignore[union-attr]
+    poll_until(lambda: node._incoming.listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]
+    poll_until(lambda: not node._incoming.listener._ignored, node)  # type: ignore[union-attr]
     monkeypatch.setattr(guard, "_addresses", flooding._Debts(1.0, 1.0))
     connect(late, node)
 

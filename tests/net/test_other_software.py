@@ -221,7 +221,7 @@ def test_either_end_of_a_link_cuts_such_a_message(
 
 def test_nobody_is_waited_for_at_the_door(make_node: Callable[..., LoopbackNode]) -> None:
     """libzmq may wake us for a newcomer that has gone again."""
-    make_node()._listener.answer_zap(0.0)  # type: ignore[union-attr]
+    make_node()._incoming.admission.answer_zap(0.0)
 
 
 def test_looking_at_a_connection_keeps_no_descriptor(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import zmq
 from loopback import SPEC, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until
 from zmq.utils import z85
 
-from gossip.net import listening
+from gossip.net import accepting
 from gossip.net.security import HelloRefusal, KeyPair, Welcome, make_hello, mint_permit, parse_reply
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
 
@@ -72,7 +72,7 @@ def test_noise_on_the_port_changes_nothing(make_node: MakeNode) -> None:
     with socket.create_connection((host, int(port))) as caller:
         caller.sendall(b"GET / HTTP/1.1\r\n\r\n" + bytes(200))
         poll_until(lambda: member.dropped["NO_HELLO"], member)
-    assert not member._listener._by_fd
+    assert not member._incoming.listener._by_fd
     assert {type(event) for event in member.said} == {FramesDropped}
 
 
@@ -90,7 +90,7 @@ def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeN
         stranger.say(b"header", b"body")
     reply = parse_reply(stranger.answer(), member.key)
     assert isinstance(reply, HelloRefusal) and reply.code == "BAD_HELLO"
-    poll_until(lambda: not member._listener._by_fd, member)
+    poll_until(lambda: not member._incoming.listener._by_fd, member)
     assert member.dropped["NOT_ADMITTED"] == 2
     assert [event.code for event in member.all(LinkRefused)] == ["BAD_HELLO"]
     assert not member.all(FramesReceived) and not member.all(LinkUp)
@@ -99,10 +99,10 @@ def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeN
 def test_who_says_nothing_at_all_is_cut(
     make_node: MakeNode, make_stranger: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listening, "HELLO_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(accepting, "HELLO_TIMEOUT_S", 0.2)
     member = make_node()
     make_stranger(member)
-    poll_until(lambda: member.dropped["NO_HELLO"] and not member._listener._by_fd, member)
+    poll_until(lambda: member.dropped["NO_HELLO"] and not member._incoming.listener._by_fd, member)
 
 
 def test_a_hello_taken_from_another_is_refused(make_node: MakeNode, make_stranger: Callable) -> None:

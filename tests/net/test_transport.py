@@ -17,7 +17,7 @@ import zmq
 from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
 
 from gossip.net import dialing
-from gossip.net.dialing import Detour, _Attempts
+from gossip.net.attempts import Attempts, Detour
 from gossip.net.security import KeyPair
 from gossip.net.sockets import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
@@ -259,7 +259,7 @@ def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
 
     detour = Detour(lead)
     for _ in range(4):
-        attempts = _Attempts(context, poller, keys, b"p" * 32, detour)
+        attempts = Attempts(context, poller, keys, b"p" * 32, detour)
         attempts.begin([closed_address()])
         shares.append(attempts.share)
         attempts.try_next()

@@ -1,0 +1,218 @@
+"""The connections of one ROUTER socket, from the handshake to their end.
+
+    accepted -> valid hello within 3 s -> up -> gone
+             -> invalid hello -> told why, closed
+             -> no hello -> closed
+
+A ROUTER names its peers by routing ids, which they may choose. So the id only finds the connection; the peer's key is
+the message's `User-Id`, which our ZAP handler sets to the key that CURVE has proved. A ROUTER can neither close one
+connection nor report that one has closed. File descriptors fill both gaps (tcp.py): each message names the one it came
+through, and the socket's monitor names those accepted and closed.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import zmq
+from zmq.utils import z85
+
+from gossip.net import tcp
+from gossip.net.admission import Admission
+from gossip.net.ledger import LinkMeter, message_bytes
+from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in
+from gossip.net.sockets import HANDSHAKE_FAILURES, Intake, Message, close_monitored, messages, monitor_events, queue
+from gossip.protocol.interface.messages import NO_GREETING, Greeting
+from gossip.protocol.interface.routes import Route
+from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkRefused, LinkUp, WireEvent
+
+HELLO_TIMEOUT_S = 3.0
+LINGER_S = 0.5  # for queued messages to be sent before a connection is closed
+
+
+@dataclass(slots=True)
+class _Accepted:
+    """One connection. `peer` and `routing_id` are empty until its first message."""
+
+    fd: int
+    connection: tcp.Connection | None
+    inflow: tcp.Inflow
+    cut_at: float | None  # when it is to be closed; None: not at all
+    peer: bytes = b""
+    routing_id: bytes = b""
+    is_up: bool = False
+    meter: LinkMeter | None = None
+
+
+class Acceptor:
+    """A ROUTER and its monitor. A subclass makes it listen or connect, and reports each connection to `_add`."""
+
+    route = Route.DIALED
+
+    def __init__(
+        self,
+        socket: zmq.Socket,
+        monitor: zmq.Socket,
+        zap_domain: bytes,
+        admission: Admission,
+        intake: Intake,
+        greeting: Greeting,
+    ) -> None:
+        self.socket, self.monitor = socket, monitor
+        self._admission, self._intake, self._greeting = admission, intake, greeting
+        self._by_fd: dict[int, _Accepted] = {}
+        self._by_routing_id: dict[bytes, _Accepted] = {}
+        self._up: dict[bytes, _Accepted] = {}  # by peer; its newest link only
+        self._events: deque[tuple[int, int]] = deque()  # (event, descriptor), not yet acted on
+        self._found_gone: list[bytes] = []  # peers whose connection a send has found gone
+        socket.curve_server = True
+        socket.zap_domain = zap_domain
+        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # a send to an unknown peer fails instead of being dropped
+
+    def is_up(self, peer: bytes) -> bool:
+        return peer in self._up
+
+    def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
+        link = self._up[peer]
+        try:
+            return queue(self.socket, [link.routing_id, *frames])
+        except zmq.ZMQError as error:
+            if error.errno != errno.EHOSTUNREACH:
+                raise
+            self._found_gone.append(peer)
+            return False
+
+    def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
+        """Read nothing more from `peer`, and close its connections after `linger_s`."""
+        for link in self._by_routing_id.values():
+            if link.peer == peer:
+                self._close_soon(link, now, linger_s)
+
+    def read(self, now: float) -> Iterator[WireEvent]:
+        """Take events before messages, and act on them after: what came before a link broke is still read."""
+        self._events.extend(monitor_events(self.monitor))
+        for message in messages(self.socket, is_routed=True):
+            yield from self._on_message(message, now)
+        while self._events:
+            yield from self._on_event(*self._events.popleft(), now)
+
+    def on_time(self, now: float) -> Iterator[WireEvent]:
+        for peer in self._found_gone:
+            if peer in self._up:
+                yield from self._forget(self._up[peer], now)
+        self._found_gone.clear()
+        for link in self._by_fd.values():
+            if link.meter is not None:
+                link.meter.settle(now)
+            if link.cut_at is not None and now >= link.cut_at:
+                link.cut_at = None
+                if link.connection is not None:
+                    tcp.cut(link.connection)
+            if link.inflow.is_endless(now, is_known=bool(link.routing_id)):
+                if link.peer:
+                    self._intake.guard.on_endless(link.peer)
+                yield FramesDropped(link.peer or None, "ENDLESS", 1)
+
+    def next_deadline(self) -> float:
+        return min((link.cut_at for link in self._by_fd.values() if link.cut_at is not None), default=float("inf"))
+
+    def close(self, linger_s: float) -> None:
+        close_monitored(self.socket, self.monitor, linger_s)
+
+    def _on_message(self, message: Message, now: float) -> Iterator[WireEvent]:
+        link = self._by_routing_id.get(message.routing_id)
+        if link is None:
+            yield from self._on_first_message(message, now)
+            return
+        link.inflow.on_message(message.wire_bytes)
+        if link.is_up:
+            yield self._intake.receive(link.peer, message)
+        else:
+            yield self._intake.drop(link.peer, message, "NOT_ADMITTED")
+
+    def _on_first_message(self, message: Message, now: float) -> Iterator[WireEvent]:
+        frame = message.frames[0]
+        peer, fd = z85.decode(str(frame.get("User-Id"))), int(frame.get("__fd"))
+        yield from self._catch_up(fd, now)
+        link = self._by_fd.get(fd)
+        if link is None or link.routing_id:  # from a connection that is gone already
+            yield self._intake.drop(peer, message, "NOT_ADMITTED")
+            return
+        link.peer, link.routing_id = peer, message.routing_id
+        link.inflow.on_message(message.wire_bytes)
+        link.meter = LinkMeter(self._intake.ledger, dialed=False, now=now)
+        self._by_routing_id[message.routing_id] = link
+        sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up
+        self._intake.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
+        verdict = self._admission.verify(message, peer)
+        if isinstance(verdict, Admitted):
+            yield from self._welcome(link, verdict, now)
+        else:
+            self._reply(link, encode_refusal(verdict))
+            self._close_soon(link, now)
+            yield LinkRefused(peer, "", verdict.code, verdict.reason, dialed=False)
+
+    def _catch_up(self, fd: int, now: float) -> Iterator[WireEvent]:
+        """Act on events up to the last accept of `fd`, which may have belonged to another connection before.
+
+        libzmq's only I/O thread reports an accept before it delivers a frame, so that event is there by now.
+        """
+        self._events.extend(monitor_events(self.monitor))
+        beginnings = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
+        accepts = [n for n, event in enumerate(self._events, 1) if event in beginnings]
+        for _ in range(max(accepts, default=0)):
+            yield from self._on_event(*self._events.popleft(), now)
+
+    def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:
+        """Send the welcome. The link replaces an older one of the same key: that node or its network has restarted."""
+        theirs = greeting_in(link.routing_id)
+        ours = None if theirs is NO_GREETING else self._greeting
+        spec = self._admission.spec if verdict.wants_spec else b""
+        if not self._reply(link, encode_welcome(verdict.swarm_key, spec, ours)):
+            return
+        older = self._up.get(link.peer)
+        if older is not None:
+            self._close_soon(older, now)
+            yield LinkDown(link.peer, REPLACED)
+        link.is_up, link.cut_at = True, None
+        self._up[link.peer] = link
+        seen = tcp.seen(link.connection) if self.route is not Route.RELAYED else ""
+        yield LinkUp(link.peer, dialed=False, address=verdict.address, greeting=theirs, route=self.route, seen=seen)
+
+    def _reply(self, link: _Accepted, frame: bytes) -> bool:
+        try:
+            is_queued = queue(self.socket, [link.routing_id, frame])
+        except zmq.ZMQError as error:
+            if error.errno != errno.EHOSTUNREACH:
+                raise
+            return False  # the peer did not wait for the answer
+        self._intake.ledger.record("sent", "handshake", message_bytes([frame]))
+        return is_queued
+
+    def _close_soon(self, link: _Accepted, now: float, linger_s: float = LINGER_S) -> None:
+        if link.is_up:
+            del self._up[link.peer]
+        link.is_up, link.cut_at = False, now + linger_s
+
+    def _add(self, fd: int, connection: tcp.Connection | None, now: float) -> None:
+        self._by_fd[fd] = _Accepted(fd, connection, tcp.Inflow(connection, now), now + HELLO_TIMEOUT_S)
+
+    def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
+        if event in HANDSHAKE_FAILURES:
+            yield FramesDropped(None, "HANDSHAKE_FAILED", 1)
+        elif event == zmq.EVENT_DISCONNECTED and fd in self._by_fd:
+            yield from self._forget(self._by_fd[fd], now)
+
+    def _forget(self, link: _Accepted, now: float) -> Iterator[WireEvent]:
+        del self._by_fd[link.fd]
+        self._by_routing_id.pop(link.routing_id, None)
+        if link.meter is not None:
+            link.meter.settle(now)
+        if not link.routing_id:  # noise, a failed handshake, or silence
+            yield FramesDropped(None, "NO_HELLO", 1)
+        if link.is_up:
+            del self._up[link.peer]
+            yield LinkDown(link.peer, "the connection was lost")

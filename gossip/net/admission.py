@@ -1,0 +1,84 @@
+"""Decides who may open a link to this node: by its key during the handshake (ZAP), then by its hello.
+
+One Admission serves all the ROUTER sockets of a ZeroMQ context, which has a single ZAP address.
+"""
+
+from __future__ import annotations
+
+import zmq
+from zmq.utils import z85
+
+from gossip.net.flooding import FloodGuard
+from gossip.net.security import Admitted, HelloRefusal, HelloVerifier
+from gossip.net.sockets import Message
+
+ANYBODY = b"gossip"  # the ZAP domain of the listening socket
+_ZAP_ENDPOINT = "inproc://zeromq.zap.01"
+
+
+class Admission:
+    """zap: the socket to poll for `answer_zap`. spec: what a welcome holds if the hello asks for it."""
+
+    def __init__(self, context: zmq.Context, guard: FloodGuard) -> None:
+        self.spec = b""
+        self._guard = guard
+        self._verifier: HelloVerifier | None = None
+        self._banned: dict[bytes, None] = {}
+        self._expected: dict[bytes, tuple[bytes, str]] = {}  # by ZAP domain: the only key, and its IP address
+        self._domains = 0
+        self.zap = context.socket(zmq.REP)
+        self.zap.bind(_ZAP_ENDPOINT)
+
+    def admit(self, verifier: HelloVerifier, spec: bytes) -> None:
+        """Let peers in from now on."""
+        self._verifier, self.spec = verifier, spec
+
+    def ban(self, peer: bytes) -> None:
+        self._banned[peer] = None
+
+    def refuses(self, peer: bytes, now: float) -> bool:
+        """Is this key banned, or has it flooded us?"""
+        return peer in self._banned or self._guard.refused_for(peer, now) > 0
+
+    def expect(self, peer: bytes, host: str) -> bytes:
+        """A new ZAP domain, valid until `forget`, that only `peer` may enter. What it wastes is charged to `host`."""
+        self._domains += 1
+        domain = b"%d" % self._domains
+        self._expected[domain] = peer, host
+        return domain
+
+    def forget(self, domain: bytes) -> None:
+        del self._expected[domain]
+
+    def answer_zap(self, now: float) -> None:
+        """Accept every key that is not banned and has not flooded us; the hello decides later.
+
+        The key becomes the connection's `User-Id`.
+        """
+        while True:
+            try:
+                request = self.zap.recv_multipart(zmq.NOBLOCK)
+            except zmq.Again:
+                return
+            domain, host, mechanism, keys = request[2], request[3].decode(), request[5], request[6:]
+            is_welcome = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
+            status, user_id = (b"200", z85.encode(keys[0])) if is_welcome else (b"400", b"")
+            self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
+
+    def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
+        """Judge the first message of a connection."""
+        if self._verifier is None:
+            return HelloRefusal("NOT_READY", "this node is itself still joining; try again in a moment")
+        if message.frame_count != 1:
+            return HelloRefusal("BAD_HELLO", "the first message on a link must be a hello of one frame")
+        return self._verifier.verify(message.frames[0].bytes, peer)
+
+    def close(self) -> None:
+        self.zap.close(linger=0)
+
+    def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
+        if domain != ANYBODY:
+            expected, host = self._expected.get(domain, (b"", ""))
+            if key != expected:
+                return False
+        return key not in self._banned and self._guard.may_enter(key, host, now)

@@ -1,0 +1,83 @@
+"""The accepting end of a punched or relayed link: a ROUTER that connects instead of listening, for one peer only.
+
+Each has a socket of its own, since only closing it stops libzmq from punching again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+import zmq
+
+from gossip.net import tcp
+from gossip.net.accepting import HELLO_TIMEOUT_S, Acceptor
+from gossip.net.admission import Admission
+from gossip.net.security import KeyPair
+from gossip.net.sockets import Intake
+from gossip.net.ways import Way
+from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import Route
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
+
+
+class Answer(Acceptor):
+    """Connects by `way`, and accepts `peer` there. To be closed once `is_over`. Raises ZMQError.
+
+    host: the peer's IP address, for flood control; a relay's is shared by all that use it.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context,
+        keys: KeyPair,
+        peer: bytes,
+        way: Way,
+        host: str,
+        admission: Admission,
+        intake: Intake,
+        greeting: Greeting,
+        now: float,
+    ) -> None:
+        opened = way.open(context, zmq.ROUTER, keys)
+        self._domain = admission.expect(peer, host)
+        super().__init__(*opened, self._domain, admission, intake, greeting)
+        self.peer, self.route, self.way = peer, way.route, way
+        self.is_connected = False
+        self._has_ended = False
+        self._end = now + (PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S)  # unless it is up
+        try:
+            way.connect(self.socket)
+        except zmq.ZMQError:
+            self.close(0)
+            raise
+
+    @property
+    def has_hello(self) -> bool:
+        return bool(self._by_routing_id)
+
+    def is_over(self, now: float) -> bool:
+        return self._has_ended or (now >= self._end and not self.is_up(self.peer))
+
+    def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
+        if peer == self.peer:
+            super().hang_up(peer, now, linger_s)
+            self._end = now + (linger_s if self.has_hello else 0.0)  # nothing is queued before the hello
+
+    def next_deadline(self) -> float:
+        return math.inf if self.is_up(self.peer) else self._end
+
+    def close(self, linger_s: float) -> None:
+        self._admission.forget(self._domain)
+        super().close(linger_s)
+
+    def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
+        if event == zmq.EVENT_CONNECTED and not self.is_connected:
+            connection = tcp.connection_of(fd)
+            self.is_connected = True
+            self._end = now + HELLO_TIMEOUT_S
+            self.way.on_connected(connection)
+            self._add(fd, connection, now)
+            return
+        self._has_ended = self._has_ended or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)
+        yield from super()._on_event(event, fd, now)

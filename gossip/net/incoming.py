@@ -1,0 +1,126 @@
+"""All the links that this node accepts: at its listening socket, if it has one, and by answering punches and relays.
+
+A peer has one such link at a time: a newer one replaces the older, whichever way each has come.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Container, Iterator, Sequence
+
+import zmq
+
+from gossip.net.accepting import LINGER_S, Acceptor
+from gossip.net.admission import Admission
+from gossip.net.answering import Answer
+from gossip.net.listening import Listener
+from gossip.net.security import KeyPair
+from gossip.net.sockets import Intake
+from gossip.net.ways import Way
+from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
+
+ANSWERS_MAX = 64  # punched and relayed links that we accept, up or on their way; each takes three sockets
+
+
+class Incoming:
+    """Its sockets are registered with `poller`."""
+
+    def __init__(
+        self, context: zmq.Context, poller: zmq.Poller, keys: KeyPair, intake: Intake, greeting: Greeting
+    ) -> None:
+        self._context, self._poller, self._keys, self._intake, self._greeting = context, poller, keys, intake, greeting
+        self.admission = Admission(context, intake.guard)
+        self.listener: Listener | None = None
+        self._answers: list[Answer] = []
+        poller.register(self.admission.zap, zmq.POLLIN)
+
+    def listen(self, endpoint: str) -> Listener:
+        """Accept links at tcp://HOST:PORT. Raises NetworkError."""
+        self.listener = Listener(self._context, self._keys, endpoint, self.admission, self._intake, self._greeting)
+        self._register(self.listener)
+        return self.listener
+
+    def answer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
+        """Connect by `way`, and accept `peer` there, unless it is refused. host: its IP address, for flood control."""
+        if self.admission.refuses(peer, now):
+            return []
+        if len(self._answers) < ANSWERS_MAX and self._intake.guard.allows_link(host, now):
+            with contextlib.suppress(zmq.ZMQError):
+                answer = Answer(
+                    self._context, self._keys, peer, way, host, self.admission, self._intake, self._greeting, now
+                )
+                self._answers.append(answer)
+                self._register(answer)
+                return []
+        return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
+
+    def is_punching(self, number: str) -> bool:
+        """Is a punch from IP:PORT being answered, and not yet a link?"""
+        return any(self._punches(number))
+
+    def stop_punching(self, number: str) -> None:
+        """Stop answering the punches from IP:PORT that have no connection yet."""
+        for answer in list(self._punches(number)):
+            if not answer.is_connected:
+                self._drop(answer, 0)
+
+    def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
+        """False: `peer` has no link here, or its queue is full."""
+        return any(acceptor.send(peer, frames) for acceptor in self._acceptors() if acceptor.is_up(peer))
+
+    def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
+        """Read nothing more from `peer`, and close its connections after `linger_s`."""
+        for acceptor in self._acceptors():
+            acceptor.hang_up(peer, now, linger_s)
+
+    def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
+        """What has happened. ready: the sockets that can be read."""
+        if self.admission.zap in ready:
+            self.admission.answer_zap(now)
+        for acceptor in self._acceptors():
+            if acceptor.socket in ready or acceptor.monitor in ready:
+                for event in acceptor.read(now):
+                    if isinstance(event, LinkUp):
+                        yield from self._replace(event.peer, acceptor, now)
+                    yield event
+            yield from acceptor.on_time(now)
+        for answer in [answer for answer in self._answers if answer.is_over(now)]:
+            if answer.is_up(answer.peer):
+                yield LinkDown(answer.peer, "the connection was lost")
+            self._drop(answer, 0)
+
+    def next_deadline(self) -> float:
+        return min((acceptor.next_deadline() for acceptor in self._acceptors()), default=math.inf)
+
+    def close(self) -> None:
+        """Queued messages get LINGER_S to be sent."""
+        for answer in list(self._answers):
+            self._drop(answer, LINGER_S if answer.is_connected else 0)
+        if self.listener is not None:
+            self.listener.close(LINGER_S)
+            self.listener = None
+        self.admission.close()
+
+    def _acceptors(self) -> Sequence[Acceptor]:
+        return [self.listener, *self._answers] if self.listener else self._answers
+
+    def _punches(self, number: str) -> Iterator[Answer]:
+        return (answer for answer in self._answers if answer.way.punches(number) and not answer.has_hello)
+
+    def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
+        for older in self._acceptors():
+            if older is not newer and older.is_up(peer):
+                older.hang_up(peer, now, LINGER_S)
+                yield LinkDown(peer, REPLACED)
+
+    def _register(self, acceptor: Acceptor) -> None:
+        self._poller.register(acceptor.socket, zmq.POLLIN)
+        self._poller.register(acceptor.monitor, zmq.POLLIN)
+
+    def _drop(self, answer: Answer, linger_s: float) -> None:
+        self._answers.remove(answer)
+        self._poller.unregister(answer.socket)
+        self._poller.unregister(answer.monitor)
+        answer.close(linger_s)

@@ -1,0 +1,57 @@
+"""How one ZeroMQ socket gets its TCP connection: by a plain dial, by simultaneous open, or through a relay.
+
+libzmq makes the connection in each case, and then owns it, so no byte of a link is copied in Python.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import zmq
+
+from gossip.net import tcp
+from gossip.net.security import KeyPair
+from gossip.net.sockets import open_monitored
+from gossip.net.source_port import endpoint
+from gossip.protocol.interface.routes import Route
+
+# Pause after a router has answered a punch with a reset. The other end's SYN gets in only while ours is under way, so
+# this is short against a round trip.
+RETRY_MS = 5
+
+# A punch fails up to 200 times a second, and libzmq stops all links while the queue of a monitor is full.
+_BUT_RETRIES = zmq.EVENT_ALL & ~(zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CLOSED)
+
+
+class Way(NamedTuple):
+    """One way to connect. libzmq repeats a punch, also after its connection has ended, until the socket is closed."""
+
+    route: Route
+    number: str  # IP:PORT of the peer, or of the relay
+    source_port: int = 0  # 0: any
+    opening: bytes = b""  # tells a relay which link this is
+
+    def punches(self, number: str) -> bool:
+        return self.route is Route.PUNCHED and self.number == number
+
+    def open(self, context: zmq.Context, kind: int, keys: KeyPair) -> tuple[zmq.Socket, zmq.Socket]:
+        """A socket for this way, and its monitor. Raises ZMQError where the process has no sockets left."""
+        if self.route is not Route.PUNCHED:
+            return open_monitored(context, kind, keys)
+        opened, monitor = open_monitored(context, kind, keys, _BUT_RETRIES)
+        opened.reconnect_ivl = RETRY_MS
+        return opened, monitor
+
+    def connect(self, socket: zmq.Socket) -> None:
+        """Raises ZMQError if libzmq cannot dial the number."""
+        socket.connect(endpoint(self.number, self.source_port))
+
+    def on_connected(self, connection: tcp.Connection | None) -> None:
+        """Send the opening, if there is one.
+
+        libzmq sends the 10 bytes of its signature, and then waits for the other end's. The relay takes the opening out,
+        whether it comes before or after them. libzmq's SOCKS client would do this too, but 4.3.5 overruns a buffer
+        if the proxy's reply arrives in certain pieces, and a relay is not trusted.
+        """
+        if self.opening and connection is not None:
+            tcp.write(connection, self.opening)
