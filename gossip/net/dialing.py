@@ -178,7 +178,7 @@ class DialedLink:
     @property
     def is_punching(self) -> bool:
         """Is this a punch that has no connection yet?"""
-        return self.way.route is Route.PUNCHED and self._stage == "UNREACHABLE"
+        return self.way.route is Route.PUNCHED and self._stage == "UNREACHABLE" and not self.is_up
 
     @property
     def socket(self) -> zmq.Socket:

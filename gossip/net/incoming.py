@@ -46,6 +46,7 @@ class Incoming:
         """Connect by `way`, and accept `peer` there, unless it is refused. host: its IP address, for flood control."""
         if self.admission.refuses(peer, now):
             return []
+        self.stop_punching(way.number)  # a pair of ports has one connection
         if len(self._answers) < ANSWERS_MAX and self._intake.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
                 answer = Answer(

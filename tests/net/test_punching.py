@@ -1,0 +1,224 @@
+"""Links by simultaneous open, and the source port that they need. Real routers are in tests/homes."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator
+
+import pytest
+from crossing import Crossing
+from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until
+
+from gossip.net import answering, dialing, incoming, tcp
+from gossip.net.source_port import SourcePort
+from gossip.protocol.interface.routes import Route
+from gossip.protocol.interface.wire_events import REPLACED, FramesReceived, LinkDown, LinkRefused, LinkUp, PeerCutOff
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    punch_for(monkeypatch, BUSY_S)
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", BUSY_S)
+
+
+@pytest.fixture
+def crossing(request: pytest.FixtureRequest) -> Iterator[Crossing]:
+    try:
+        made = Crossing(getattr(request, "param", "127.0.0.1"))
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    yield made
+    made.close()
+
+
+def punch_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    monkeypatch.setattr(dialing, "PUNCH_S", seconds)
+    monkeypatch.setattr(answering, "PUNCH_S", seconds)
+
+
+def begin_punch(a: LoopbackNode, b: LoopbackNode, crossing: Crossing) -> None:
+    a.punch(b.key, crossing.addresses[0], dials=True)
+    b.punch(a.key, crossing.addresses[1], dials=False)
+
+
+def punch(a: LoopbackNode, b: LoopbackNode, crossing: Crossing) -> None:
+    crossing.open()
+    begin_punch(a, b, crossing)
+    poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
+
+
+def poll_for(seconds: float, *nodes: LoopbackNode) -> None:
+    end = time.monotonic() + seconds
+    poll_until(lambda: time.monotonic() > end, *nodes)
+
+
+def is_idle(node: LoopbackNode) -> bool:
+    return not node._dialed and not node._incoming._answers
+
+
+@pytest.mark.parametrize("crossing", ["127.0.0.1", "::1"], indirect=True)
+def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
+    make_node: MakeNode, crossing: Crossing
+) -> None:
+    a, b = make_node(listens=False, name="ann"), make_node(listens=False)
+    begin_punch(a, b, crossing)
+    poll_for(0.05, a, b)
+    crossing.open()
+    poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
+
+    (ours,), (theirs,) = a.all(LinkUp), b.all(LinkUp)
+    assert (ours.dialed, ours.route, ours.seen) == (True, Route.PUNCHED, crossing.addresses[0])
+    assert (theirs.dialed, theirs.route, theirs.seen) == (False, Route.PUNCHED, crossing.addresses[1])
+    assert theirs.greeting.name == "ann"
+    assert sorted(crossing.ports) == sorted([a._source.port, b._source.port])
+
+    assert a.send(b.key, [b"h", b"x" * 5000], "exchange") and b.send(a.key, [b"hello"], "membership")
+    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
+    assert a.ledger.totals()["sent"]["exchange"] == b.ledger.totals()["received"]["exchange"]
+
+
+@pytest.mark.parametrize("who", [0, 1])
+def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, crossing: Crossing, who: int) -> None:
+    nodes = make_node(), make_node()
+    punch(*nodes, crossing)
+    leaving, staying = nodes[who], nodes[1 - who]
+    leaving.send(staying.key, [b"bye"], "membership")
+    leaving.hang_up(staying.key)
+    poll_until(lambda: staying.all(LinkDown) and all(map(is_idle, nodes)), *nodes)
+    assert staying.all(FramesReceived) == [FramesReceived(leaving.key, (b"bye",))]
+    assert leaving.all(LinkDown) == [LinkDown(staying.key, "we hung up")]
+
+
+def test_a_lost_link_is_not_opened_again(make_node: MakeNode, crossing: Crossing) -> None:
+    """libzmq would go on connecting 200 times a second."""
+    a, b = make_node(), make_node()
+    punch(a, b, crossing)
+    crossing.cut()
+    poll_until(lambda: is_idle(a) and is_idle(b), a, b)
+    assert len(a.all(LinkDown)) == len(b.all(LinkDown)) == 1
+    poll_for(0.1, a, b)
+    connections = len(crossing.ports)
+    poll_for(0.1, a, b)
+    assert len(crossing.ports) == connections
+
+
+def test_a_punch_ends_at_its_deadline(make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch) -> None:
+    punch_for(monkeypatch, 0.05)
+    a, b = make_node(), make_node()
+    begin_punch(a, b, crossing)
+    poll_until(lambda: is_idle(a) and is_idle(b), a, b)
+    (refusal,) = a.said
+    assert (refusal.code, refusal.address) == ("UNREACHABLE", crossing.addresses[0]) and "routers" in refusal.reason
+    poll_for(0.1, a, b)
+    crossing.open()
+    poll_for(0.1, a, b)
+    assert not crossing.ports and not b.said
+
+
+def test_only_the_introduced_key_gets_in(make_node: MakeNode, crossing: Crossing) -> None:
+    a, b, other = make_node(), make_node(), make_node()
+    crossing.open()
+    other.punch(b.key, crossing.addresses[0], dials=True)
+    b.punch(a.key, crossing.addresses[1], dials=False)
+    poll_until(lambda: other.all(LinkRefused), other, b)
+    assert other.all(LinkRefused)[0].code == "NO_HANDSHAKE" and not b.all(LinkUp)
+
+
+def test_a_banned_key_is_not_answered(make_node: MakeNode, crossing: Crossing) -> None:
+    a, b = make_node(), make_node(listens=False)
+    punch(a, b, crossing)
+    b.ban(a.key)
+    poll_until(lambda: is_idle(a) and is_idle(b), a, b)
+    b.punch(a.key, crossing.addresses[1], dials=False)
+    assert is_idle(b)
+
+
+def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, crossing: Crossing) -> None:
+    a, b = make_node(), make_node()
+    punch(a, b, crossing)
+    b.on_useless(a.key, "TOO_LARGE", 10**9)
+    poll_until(lambda: a.all(LinkDown) and is_idle(b), a, b)
+    assert [event.peer for event in b.all(PeerCutOff)] == [a.key]
+
+
+def test_an_endless_message_over_a_punched_link_is_noticed(
+    make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if tcp.missing_guards():
+        pytest.skip(tcp.missing_guards())
+    a, b = make_node(), make_node()
+    punch(a, b, crossing)
+    monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.UNFINISHED_BYTES_MAX)
+    poll_until(lambda: b.all(PeerCutOff), b)
+    assert b.dropped["ENDLESS"] == 1
+
+
+def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, crossing: Crossing) -> None:
+    before, b = make_node(), make_node()
+    connect(before, b)
+    restarted = make_node(keys=before._keys)
+    punch(restarted, b, crossing)
+    assert b.all(LinkDown) == [LinkDown(before.key, REPLACED)]
+    assert [event.route for event in b.all(LinkUp)] == [Route.DIALED, Route.PUNCHED]
+    b.send(before.key, [b"hello"], "membership")
+    poll_until(lambda: restarted.all(FramesReceived), restarted, b)
+
+
+@pytest.mark.parametrize("dials_first", [True, False])
+def test_two_nodes_that_punch_each_other_at_once_get_one_link(
+    make_node: MakeNode, crossing: Crossing, dials_first: bool
+) -> None:
+    """Both links would need the same pair of ports, and two dialers cannot shake hands."""
+    low, high = sorted((make_node(), make_node()), key=lambda node: node.key)
+    for dials in (dials_first, not dials_first):
+        low.punch(high.key, crossing.addresses[0], dials)
+        high.punch(low.key, crossing.addresses[1], dials)
+    poll_for(0.1, low, high)
+    crossing.open()
+    poll_until(lambda: low.is_up(high.key) and high.is_up(low.key) and not high._dialed, low, high)
+    assert [event.dialed for event in low.said + high.said] == [True, False]
+
+
+def test_a_punch_takes_no_name_and_answers_are_limited(
+    make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """libzmq would look a name up in the thread that sends all heartbeats."""
+    monkeypatch.setattr(incoming, "ANSWERS_MAX", 2)
+    node = make_node()
+    for dials in (True, False):
+        node.punch(b"p" * 32, "localhost:7", dials)
+    assert is_idle(node) and [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]
+    for _ in range(3):
+        node.punch(b"p" * 32, closed_address(), dials=False)
+    assert len(node._incoming._answers) == 1
+    for address in crossing.addresses:
+        node.punch(b"q" * 32, address, dials=False)
+    assert len(node._incoming._answers) == 2 and node.dropped["TOO_MANY_LINKS"] == 1
+
+
+def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SourcePort, "for_dial", lambda self, _: self.port)  # as for addresses beyond loopback
+    a, b, c = make_node(), make_node(), make_node()
+    connect(a, b)
+    connect(a, c)
+    assert [event.seen for event in a.all(LinkUp)] == [b.address, c.address]
+    assert [event.seen for event in b.all(LinkUp) + c.all(LinkUp)] == [f"127.0.0.1:{a._source.port}"] * 2
+
+
+def test_a_dial_takes_any_port_where_its_own_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SourcePort, "for_dial", lambda self, _: self.port)
+    a, b = make_node(), make_node()
+    with socket.socket() as earlier:
+        earlier.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        earlier.bind(("127.0.0.1", a._source.port))
+        earlier.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
+        connect(a, b)
+    assert b.all(LinkUp)[0].seen != f"127.0.0.1:{a._source.port}"
+
+
+def test_only_addresses_beyond_this_machine_and_its_cable_get_the_source_port() -> None:
+    source = SourcePort()
+    source.close()
+    assert source.for_dial("192.0.2.7:7700") == source.for_dial("[2001:db8::7]:7700") == source.port > 0
+    assert source.for_dial("127.0.0.1:7700") == source.for_dial("[fe80::1%2]:7700") == 0
