@@ -41,6 +41,7 @@ from gossip.commands import (
     volunteer,
     warmup,
 )
+from gossip.commands import meet as meeting
 from gossip.commands import ticket as tickets
 from gossip.commands.options import meet, open_port, sample
 from gossip.commands.sections import SectionedGroup
@@ -435,6 +436,7 @@ for command in (
     board.board,
     publish.publish,
     directory.directory,
+    meeting.meet,
     queue.queue,
     log.log,
 ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.commands import meet
 from gossip.commands.options import listener
 
 if TYPE_CHECKING:
@@ -39,7 +41,25 @@ RESCAN_EVERY_S = 2.0
     metavar="FOLDER",
     help="Instead of serving it, write it as plain files that any web server can hold.",
 )
-def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Path | None) -> None:
+@click.option(
+    "--meet-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Also run a meeting point on this port, as gossip meet does. It is open to all, also with --key.",
+)
+@click.option("--meet-host", default="", help="Address that the meeting point listens on.  [default: all]")
+@meet.relay_options
+def directory(
+    folder: Path,
+    port: int,
+    host: str,
+    key_file: Path | None,
+    out: Path | None,
+    meet_port: int | None,
+    meet_host: str,
+    relay_rate: float | None,
+    relay_per_day: float | None,
+) -> None:
     """Serve a directory of runs that others can join.
 
     FOLDER holds the entries that `gossip publish` writes. Owners can also send entries to the address that this command
@@ -48,6 +68,12 @@ def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Pa
     from gossip.apps.directory.store import EntryStore
     from gossip.errors import MissingExtraError, SpecError
 
+    if meet_port is None and (meet_host or relay_rate is not None or relay_per_day is not None):
+        raise click.UsageError("--meet-host, --relay-rate and --relay-per-day are for a meeting point; add --meet-port")
+    if meet_port is not None and out is not None:
+        raise click.UsageError("--meet-port works only while gossip serves the directory; leave out --out")
+    if meet_port == port:
+        raise click.UsageError(f"--meet-port {port} is the directory's own port; choose another, such as 7701")
     store = EntryStore(folder)
     _rescan(store)
     if out is not None:
@@ -75,10 +101,16 @@ def directory(folder: Path, port: int, host: str, key_file: Path | None, out: Pa
             except SpecError as error:  # a disk that is away for a while
                 click.echo(str(error), err=True)
 
-    with listener(host, port) as open_port:
+    with listener(host, port) as open_port, contextlib.ExitStack() as stack:
+        point = None
+        if meet_port is not None:
+            point = stack.enter_context(meet.meeting_point(meet_port, meet_host, relay_rate, relay_per_day))
         threading.Thread(target=watch, name="rescan", daemon=True).start()
         shown = "localhost" if host in ("127.0.0.1", "0.0.0.0") else host
         click.echo(f"http://{shown}:{port}/" + (f"?key={key}" if key else ""))
+        if point is not None:
+            click.echo(meet.introduction(point))
+            threading.Thread(target=meet.report_changes, args=(point, is_over.wait), name="report", daemon=True).start()
         uvicorn.Server(config).run(sockets=[open_port])
         is_over.set()
 
@@ -92,7 +124,6 @@ def _rescan(store: EntryStore) -> None:
 
 def _key_in(path: Path) -> str:
     """The key in a file, made on first use. Raises NetworkError."""
-    import contextlib
     import secrets
 
     from gossip.identity.key_files import create_secret, read_secret

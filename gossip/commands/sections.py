@@ -11,7 +11,7 @@ SECTIONS = {
     "Watch runs": ("board", "log"),
     "Control a swarm": ("ticket", "pause", "resume", "set", "stop", "audit", "ban", "rollback", "owner-key"),
     "Train with strangers": ("volunteer", "publish", "directory", "thanks", "identity"),
-    "Use more machines": ("deploy", "queue", "doctor", "unit", "warmup"),
+    "Use more machines": ("deploy", "meet", "queue", "doctor", "unit", "warmup"),
 }
 
 

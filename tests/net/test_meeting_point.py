@@ -7,6 +7,7 @@ import dataclasses
 import socket
 import threading
 import time
+import types
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -15,7 +16,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from gossip.errors import NetworkError
-from gossip.net.meeting import client, frames
+from gossip.net.meeting import client, frames, server
 from gossip.net.meeting.client import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
 from gossip.net.meeting.limits import DEFAULTS, Rate
 from gossip.net.meeting.opening import relay_opening
@@ -297,8 +298,10 @@ def test_a_token_works_once(scene: Scene) -> None:
     wait_until(lambda: point.counters().relays == 0)
 
 
-def test_silent_connections_and_unused_tokens_expire(scene: Scene) -> None:
-    point = scene.open(greeting_s=0.4, idle_s=0.4, token_s=0.4)
+def test_silent_connections_and_unused_tokens_expire(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = types.SimpleNamespace(monotonic=lambda: 0.0)  # of the sweeps: nothing expires until it is set
+    monkeypatch.setattr(server, "time", clock)
+    point = scene.open(token_s=0.1)
     mute, idle = scene.wire(), scene.wire()
     keys = KeyPair.new()
     idle.send(frames.Register(keys.public, prove(keys.secret, idle.greet())))
@@ -307,8 +310,10 @@ def test_silent_connections_and_unused_tokens_expire(scene: Scene) -> None:
     caller.greet()
     caller.send(frames.Call(1, bytes(32), keys.public))
     token = caller.next(frames.Introduction).token
+    clock.monotonic = lambda: time.monotonic() + DEFAULTS.idle_s
     for wire in (mute, idle, caller):
         wire.rest()
+    clock.monotonic = lambda: 0.0
     late = scene.wire()
     late.greet()
     late.send(frames.RelayRequest(2, token))

@@ -1,0 +1,129 @@
+"""`gossip meet`: runs a meeting point, at which nodes behind routers find each other."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
+
+if TYPE_CHECKING:
+    from gossip.net.meeting.server import MeetingPoint
+
+REPORT_EVERY_S = 60.0  # if a counter has changed
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+def _amount(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    from gossip.errors import SpecError
+    from gossip.spec.units import bytes_of, bytes_per_s_of
+
+    is_rate = option.name == "relay_rate"
+    try:
+        return bytes_per_s_of(text) if is_rate else 0.0 if text.strip() == "0" else bytes_of(text)
+    except SpecError as error:
+        raise click.BadParameter(f"{error}{'' if is_rate else '; or 0 for no relay'}") from error
+
+
+def _rate_text(bytes_per_s: float) -> str:
+    return f"{bytes_per_s * 8 / 1e6:g} mbit/s"
+
+
+def _size_text(size: float) -> str:
+    unit, name = next(pair for pair in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")) if size >= pair[0] or pair[1] == "kB")
+    return f"{round(size / unit, 1):g} {name}"
+
+
+def relay_options(command: Command) -> Command:
+    """Adds the relay's caps. The command gets `relay_rate` (bytes a second) and `relay_per_day` (bytes), or None."""
+    rate = click.option(
+        "--relay-rate",
+        metavar="RATE",
+        callback=_amount,
+        help=f"Cap of each relayed link, in each direction.  [default: {_rate_text(DEFAULTS.relay_bytes_per_s)}]",
+    )
+    per_day = click.option(
+        "--relay-per-day",
+        metavar="SIZE",
+        callback=_amount,
+        help="Cap of all relayed links together, in 24 hours; 0 for no relay.  "
+        f"[default: {_size_text(DEFAULTS.relay_bytes_per_day)}]",
+    )
+    return rate(per_day(command))
+
+
+@click.command()
+@click.option(
+    "--port", default=7701, show_default=True, type=click.IntRange(0, 65535), help="TCP port to listen on; 0 for any."
+)
+@click.option("--host", default="", help="Address to listen on.  [default: all, IPv4 and IPv6]")
+@relay_options
+def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | None) -> None:
+    """Run a meeting point for nodes behind routers.
+
+    Run it on a machine that all can reach, and start a swarm with: gossip node SPEC --meet HOST:7701. The point
+    introduces nodes, which then link directly. Where that fails, it relays their encrypted bytes. It is no member,
+    stores nothing, and serves any number of swarms.
+    """
+    with contextlib.suppress(KeyboardInterrupt), meeting_point(port, host, relay_rate, relay_per_day) as point:
+        try:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, signal.default_int_handler)
+            click.echo(introduction(point))
+            report_changes(point, time.sleep)
+        finally:
+            click.echo(counters_line(point.counters()))
+
+
+def meeting_point(port: int, host: str, relay_rate: float | None, relay_per_day: float | None) -> MeetingPoint:
+    """A point that listens, with the caps of `relay_options`. Raises NetworkError."""
+    from gossip.net.meeting.server import MeetingPoint
+
+    limits = Limits(
+        relay_bytes_per_s=DEFAULTS.relay_bytes_per_s if relay_rate is None else relay_rate,
+        relay_bytes_per_day=DEFAULTS.relay_bytes_per_day if relay_per_day is None else relay_per_day,
+    )
+    return MeetingPoint(port, host, limits)
+
+
+def introduction(point: MeetingPoint) -> str:
+    """Where the point listens, how nodes use it, and its caps."""
+    limits = point.limits
+    place = {"::": "IPv4 and IPv6", "0.0.0.0": "IPv4"}.get(point.ip, point.ip)
+    lines = [
+        f"meeting point on port {point.port} ({place})",
+        f"start a swarm with --meet HOST:{point.port}, where HOST is this machine's public name or address",
+        f"relays up to {_rate_text(limits.relay_bytes_per_s)} a link, "
+        f"and {_size_text(limits.relay_bytes_per_day)} a day in all"
+        if limits.relay_bytes_per_day
+        else "relays nothing",
+    ]
+    if limits.connections_max < DEFAULTS.connections_max:
+        lines.append(f"takes only {limits.connections_max} connections; for more, raise the limit on open files")
+    return "\n".join(lines)
+
+
+def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None:
+    """Prints the counters now and then, until `wait(seconds)` returns something true."""
+    shown = Counters()
+    while not wait(REPORT_EVERY_S):
+        if (counters := point.counters()) != shown:
+            click.echo(counters_line(counters))
+            shown = counters
+
+
+def counters_line(counters: Counters) -> str:
+    return (
+        f"{time.strftime('%Y-%m-%d %H:%M:%S')}  connections {counters.connections}, waiting {counters.waiting}, "
+        f"relays {counters.relays}; so far: introductions {counters.introductions}, "
+        f"relayed {_size_text(counters.relayed_bytes)}, not there {counters.not_there}, "
+        f"over a limit {counters.over_limit}, timed out {counters.timed_out}, malformed {counters.malformed}, "
+        f"oversized {counters.oversized}, replayed {counters.replayed}"
+    )

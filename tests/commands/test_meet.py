@@ -1,0 +1,107 @@
+"""`gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from gossip.cli import cli
+from gossip.commands import meet
+from gossip.net.meeting.client import MeetingSession, Registered
+from gossip.net.security import KeyPair
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+
+
+@contextlib.contextmanager
+def started(*words: str) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen([sys.executable, "-m", "gossip", *words], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def waiting_at(port: int) -> Iterator[None]:
+    woken = threading.Event()
+    session = MeetingSession(f"127.0.0.1:{port}", KeyPair.new(), wake=woken.set, registers=True)
+    with contextlib.closing(session):
+        assert woken.wait(30)
+        assert isinstance(session.events()[0], Registered)
+        yield
+
+
+def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
+    with started("meet", "--host", "127.0.0.1", "--port", "0") as process:
+        assert process.stdout is not None
+        with waiting_at(int(re.findall(r"port (\d+)", process.stdout.readline())[0])):
+            if (maps := Path(f"/proc/{process.pid}/maps")).exists():
+                assert "numpy" not in maps.read_text()
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(30) == 0
+        output = process.stdout.read()
+    assert "relays up to 20 mbit/s a link, and 100 GB a day in all" in output
+    assert "connections 1, waiting 1, relays 0" in output
+
+
+@pytest.mark.slow
+def test_a_directory_runs_a_meeting_point(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
+        web, port = one.getsockname()[1], other.getsockname()[1]
+    words = f"--port {web} --meet-port {port} --meet-host 127.0.0.1 --relay-rate 1MB/s --relay-per-day 2GB".split()
+    with started("directory", str(tmp_path), *words) as process:
+        assert process.stdout is not None
+        lines = [process.stdout.readline().strip() for _ in range(4)]
+        assert lines[:2] == [f"http://localhost:{web}/", f"meeting point on port {port} (127.0.0.1)"]
+        assert lines[3] == "relays up to 8 mbit/s a link, and 2 GB a day in all"
+        with waiting_at(port):
+            process.terminate()
+            process.wait(30)
+
+
+def test_counters_are_printed_only_when_they_have_changed(capsys: pytest.CaptureFixture[str]) -> None:
+    with meet.meeting_point(0, "127.0.0.1", None, 0.0) as point, waiting_at(point.port):
+        ends = iter([False, False, True])
+        meet.report_changes(point, lambda _: next(ends))
+        assert "relays nothing" in meet.introduction(point)
+    [line] = capsys.readouterr().out.splitlines()
+    assert "waiting 1" in line
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("meet --host 127.0.0.1 --relay-rate 20", "'20': expected a number and a unit"),
+        ("meet --host 127.0.0.1 --relay-per-day much", "or 0 for no relay"),
+        ("directory runs --relay-per-day 0", "add --meet-port"),
+        ("directory runs --meet-port 7701 --out site", "leave out --out"),
+        ("directory runs --meet-port 8080", "the directory's own port"),
+    ],
+)
+def test_wrong_options_are_explained(words: str, error: str) -> None:
+    result = CliRunner().invoke(cli, words.split())
+    assert (result.exit_code, error in result.output) == (2, True), result.output
+
+
+def test_the_unit_and_the_container_start_a_point_with_room_for_all_connections() -> None:
+    unit = configparser.ConfigParser()
+    unit.read(DEPLOY / "gossip-meet.service")
+    container = yaml.safe_load((DEPLOY / "compose-meet.yaml").read_text())["services"]["meet"]
+    name, *words = container["command"].split()
+    assert unit["Service"]["ExecStart"].split()[1:] == [name, *words]
+    assert cli.commands[name].make_context(name, words).params["port"] == 7701
+    assert min(int(unit["Service"]["LimitNOFILE"]), container["ulimits"]["nofile"]) > meet.DEFAULTS.connections_max
+    assert container["network_mode"] == "host"
