@@ -176,9 +176,13 @@ class DialedLink:
         return self._attempts.way
 
     @property
+    def is_connected(self) -> bool:
+        return self.is_up or self._stage != "UNREACHABLE"
+
+    @property
     def is_punching(self) -> bool:
         """Is this a punch that has no connection yet?"""
-        return self.way.route is Route.PUNCHED and self._stage == "UNREACHABLE" and not self.is_up
+        return self.way.route is Route.PUNCHED and not self.is_connected
 
     @property
     def socket(self) -> zmq.Socket:

@@ -1,7 +1,7 @@
 """The engine's Transport port over ZeroMQ: dial, hang up and send; `poll` returns what has happened.
 
-Combines the links that we accept (incoming.py) with a DialedLink for each peer we dialed (dialing.py). Two nodes may
-dial each other at once, and then have two links. The peer still comes up with the first, and goes down with the last.
+Combines the links that we accept (incoming.py) with those that we open (outgoing.py). Two nodes may dial each other
+at once, and then have two links. The peer still comes up once, with the first link, and goes down with the last.
 Does not know what frames mean. Everything but `wake` may be called only on the thread that made the transport.
 """
 
@@ -17,18 +17,17 @@ from collections.abc import Callable, Iterable, Sequence
 import zmq
 
 from gossip import __version__
-from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.accepting import LINGER_S
-from gossip.net.dialing import Detour, DialedLink, Trial
+from gossip.net.credentials import Credentials
+from gossip.net.dialing import Detour
 from gossip.net.incoming import Incoming
 from gossip.net.interfaces import reachable_hosts
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.listening import Listener
-from gossip.net.name_lookup import NameLookup
+from gossip.net.outgoing import LINKS_DIALED_MAX as LINKS_DIALED_MAX
+from gossip.net.outgoing import Outgoing
 from gossip.net.security import (
-    MEMBER_PERMIT_S,
-    OTHER_KEY_CODES,
     FixedKeys,
     HelloVerifier,
     KeyPair,
@@ -36,21 +35,15 @@ from gossip.net.security import (
     Permit,
     Welcome,
     make_hello,
-    mint_permit,
     spec_hash,
 )
 from gossip.net.sockets import Intake
-from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
 from gossip.protocol.interface.messages import Greeting
-from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     AddressChanged,
-    AddressTried,
     FramesDropped,
     LinkDown,
-    LinkRefused,
     LinkUp,
     PeerCutOff,
     WireEvent,
@@ -59,8 +52,6 @@ from gossip.spec import without_owner
 from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, joined, typed_addresses, with_meeting_points
 from gossip.spec.experiment import backbone_in
 
-LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
-TRIALS_MAX = 8  # tests of other members' addresses at the same time
 ADDRESSES_EVERY_S = 10.0  # how often it is checked whether this machine has other addresses than before
 WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbeats recorded, at least this often
 
@@ -101,24 +92,31 @@ class ZmqTransport:
         self._addresses_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
         self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
-        self._keys, self._detour = keys, detour
+        self._keys = keys
         self._ledger = ledger
         self._intake = Intake(ledger, kind_of)
         self._clock = clock
         self._wall_clock = wall_clock
-        self._permit: Permit | None = None
-        self._keys_of_swarm: Keyring | None = None  # None until we are a member
-        self._keys_refused: Counter[bytes] = Counter()  # by peer that we dial: how many of the swarm's keys, so far
+        self._credentials = Credentials(wall_clock)
         self._spec = b""
 
         self._context = zmq.Context()  # our own: the ZAP address exists once in each, and `close` ends all of it
         self._poller = zmq.Poller()
-        self._source = SourcePort()
         self._incoming = Incoming(self._context, self._poller, keys, self._intake, self._greeting)
-        self._names = NameLookup(self.wake)
-        self._dialed: dict[bytes, DialedLink] = {}
-        self._trials: list[Trial] = []
-        self._links_up: Counter[bytes] = Counter()  # by peer: 1 or 2 links
+        self._outgoing = Outgoing(
+            self._context,
+            self._poller,
+            keys,
+            self._intake,
+            self._greeting,
+            incoming=self._incoming,
+            credentials=self._credentials,
+            detour=detour,
+            hello_for=self._hello_for,
+            is_up=self.is_up,
+            wake=self.wake,
+        )
+        self._links_up: Counter[bytes] = Counter()  # by peer
         self._inputs: list[WireEvent] = []
         self._drops: Counter[tuple[bytes | None, str]] = Counter()
         self._watched: dict[int, Callable[[], object]] = {}
@@ -135,7 +133,7 @@ class ZmqTransport:
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
         """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
-        self._permit, self._spec = permit, spec
+        self._credentials.permit, self._spec = permit, spec
 
     def become_member(self, swarm_key: bytes, spec: bytes) -> None:
         """From now on let others in, and connect with permits made from the swarm key. spec: canonical bytes."""
@@ -144,8 +142,12 @@ class ZmqTransport:
 
     def use_keys(self, keys: Keyring) -> None:
         """Let others in, and connect, with these keys of the swarm, which may change at any time."""
-        self._keys_of_swarm = keys
-        self._admit()
+        self._credentials.keys = keys
+        file_hash = spec_hash(without_owner(self._spec))
+        verifier = HelloVerifier(
+            keys, self.key, spec_hash(self._spec), self._wall_clock, file_hash, backbone_in(self._spec)
+        )
+        self._incoming.admission.admit(verifier, self._spec)
 
     def listen(self, endpoint: str) -> None:
         """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
@@ -161,6 +163,19 @@ class ZmqTransport:
         self._points = list(dict.fromkeys([*self._points, *points]))[:MEETING_POINTS_MAX]
         self._addresses_at = -math.inf
         self.address = self._advertised()
+        self._outgoing.calls.wait_at(self._points)
+
+    def meeting_problem(self, timeout_s: float) -> str:
+        """Wait until a meeting point has registered us. Returns "", or after `timeout_s` why none has, for a person.
+
+        The next `poll` returns the events of the meantime.
+        """
+        deadline = time.monotonic() + timeout_s
+        happened = self.poll(0)
+        while self._outgoing.calls.problem() and (left_s := deadline - time.monotonic()) > 0:
+            happened += self.poll(left_s)
+        self.put_back(happened)
+        return self._outgoing.calls.problem()
 
     def set_mapped_address(self, address: str) -> None:
         """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
@@ -176,35 +191,19 @@ class ZmqTransport:
         """Open a link. LinkUp or LinkRefused follows within 3 s, the lookup of a name included.
 
         A member that does not know the swarm's latest key is dialed again with an earlier one, and has 3 s once more.
+        Through a meeting point, its answers take a round trip each (4 s at most), and a punch up to PUNCH_S more.
 
         No event follows if `peer` is up or being dialed already. connect_s: timeout of the TCP connection alone.
         """
-        if peer not in self._dialed and not self.is_up(peer):
-            self._dial(peer, address, None, connect_s)
+        self._take(self._outgoing.dial(peer, address, self._clock(), connect_s))
 
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
-        """Carry out a `Punch`. With `dials`, no event follows if `peer` is up or being dialed already."""
-        if not tcp.is_number(address):
-            if dials:
-                self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name"))
-            return
-        way = Way(Route.PUNCHED, address, self._source.port)
-        if not dials:
-            self._answer(peer, way, tcp.ip_of(address))
-        elif peer not in self._dialed and not self.is_up(peer):
-            self._dial(peer, address, way)
+        """Carry out a `Punch`, also beside a dial. With `dials`, no event follows if `peer` is up or being punched."""
+        self._take(self._outgoing.punch(peer, address, dials, self._clock()))
 
     def try_address(self, peer: bytes, address: str) -> None:
-        """Test whether `peer` answers at `address`, without a link. AddressTried follows within 3 s."""
-        try:
-            if len(self._trials) >= TRIALS_MAX:
-                raise NetworkError(f"{TRIALS_MAX} addresses are being tried already")
-            numbers = self._names.look_up(tcp.checked_address(address))
-            trial = Trial(self._context, self._poller, self._keys, peer, address, numbers, self._clock(), self._detour)
-        except (NetworkError, zmq.ZMQError):
-            self._inputs.append(AddressTried(peer, address, "CANNOT_DIAL"))
-            return
-        self._trials.append(trial)
+        """Test whether `peer` answers at `address`, without a link. AddressTried follows as soon as a dial's result."""
+        self._take(self._outgoing.try_address(peer, address, self._clock()))
         self.wake()  # an IP address needs no lookup: `poll` can go on at once
 
     def hang_up(self, peer: bytes) -> None:
@@ -213,10 +212,8 @@ class ZmqTransport:
 
     def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
         """Queue 1 frame (control) or 2 (payload). False: `peer` is not up, or its queue is full."""
-        dialed = self._dialed.get(peer)
-        if dialed is not None and dialed.is_up:
-            is_queued = dialed.send(frames)
-        else:
+        is_queued = self._outgoing.send(peer, frames)
+        if is_queued is None:
             is_queued = self._incoming.send(peer, frames)
         if is_queued:
             self._ledger.record("sent", kind, message_bytes(frames))
@@ -224,14 +221,9 @@ class ZmqTransport:
 
     def close(self) -> None:
         """Close all links and sockets; queued messages get half a second to be sent. A second call does nothing."""
-        for trial in self._trials:
-            trial.close()
-        self._trials.clear()
-        for peer in list(self._dialed):
-            self._drop_dialed(peer, LINGER_S if self._dialed[peer].is_up else 0)
+        self._outgoing.close(self._clock())
         self._incoming.close()
         self._context.term()
-        self._source.close()
         self._wake_reader.close()
         self._wake_writer.close()
 
@@ -245,20 +237,7 @@ class ZmqTransport:
             self._watched[fd]()
         now = self._clock()
         self._take(self._incoming.poll(ready, now))
-        for link in list(self._dialed.values()):
-            if link.socket in ready or link.monitor in ready:
-                self._take(link.read(now))
-            if not link.is_over:
-                self._take(link.on_time(now))
-            if link.is_over or (link.is_punching and self.is_up(link.peer)):
-                self._drop_dialed(link.peer, 0)
-                if self._keys_refused[link.peer] and not self._is_introduced(link):
-                    self.dial(link.peer, link.address)
-        for trial in list(self._trials):
-            if (tried := trial.outcome(now)) is not None:
-                self._trials.remove(trial)
-                trial.close()
-                self._inputs.append(tried)
+        self._take(self._outgoing.poll(ready, now))
         if now >= self._addresses_at:
             self._check_addresses(now)
         dropped = [FramesDropped(*source, count) for source, count in self._drops.items()]
@@ -294,74 +273,16 @@ class ZmqTransport:
 
     def welcome_from(self, peer: bytes) -> Welcome | None:
         """The welcome that `peer` answered our dial with, if that link is still there."""
-        link = self._dialed.get(peer)
-        return link.welcome if link is not None else None
+        return self._outgoing.welcome_from(peer)
 
-    def _dial(self, peer: bytes, address: str, way: Way | None, connect_s: float = DIAL_PATIENCE_S) -> None:
-        """way: None for a plain dial of `address`."""
-        try:
-            self._check_may_dial(peer)
-            link = DialedLink(
-                self._context,
-                self._poller,
-                self._keys,
-                peer,
-                address,
-                way or self._names.look_up(tcp.checked_address(address)),
-                make_hello(self._permit_for(peer), self.key, peer, self._spec, self.address),
-                self._intake,
-                self._clock(),
-                greeting=self._greeting,
-                is_member=self._keys_of_swarm is not None,
-                connect_s=connect_s,
-                detour=self._detour,
-                source=self._source,
-            )
-        except (NetworkError, zmq.ZMQError) as error:
-            self._inputs.append(LinkRefused(peer, address, "CANNOT_DIAL", str(error)))
-            return
-        self._dialed[peer] = link
-        self._settle_crossed_punches(link)
-
-    def _check_may_dial(self, peer: bytes) -> None:
-        """Raises NetworkError."""
-        if peer == self.key:
-            raise NetworkError("this key is our own")
-        if refused_s := self._intake.guard.refused_for(peer, self._clock()):
-            raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
-        if len(self._dialed) >= LINKS_DIALED_MAX:
-            raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
-
-    def _answer(self, peer: bytes, way: Way, host: str) -> None:
-        self._take(self._incoming.answer(peer, way, host, self._clock()))
-        if peer in self._dialed:
-            self._settle_crossed_punches(self._dialed[peer])
-
-    def _settle_crossed_punches(self, link: DialedLink) -> None:
-        """Two nodes that punch each other at once have one pair of ports for both links. The lower key dials."""
-        if link.is_punching and self._incoming.is_punching(link.way.number):
-            if self.key < link.peer:
-                self._incoming.stop_punching(link.way.number)
-            else:
-                link.stop_punching()
-
-    @staticmethod
-    def _is_introduced(link: DialedLink) -> bool:
-        """Has a member arranged this punch? We cannot repeat it with an earlier key; the next introduction will."""
-        return link.way.punches(link.address)
+    def _hello_for(self, peer: bytes) -> bytes:
+        return make_hello(self._credentials.permit_for(peer), self.key, peer, self._spec, self.address)
 
     def _take(self, happened: Iterable[WireEvent]) -> None:
         """Pass on only a peer's first LinkUp and last LinkDown, and add up what was dropped."""
         for event in happened:
             match event:
-                case LinkRefused(peer=peer, code=code, dialed=True):
-                    if code not in OTHER_KEY_CODES or not self._turn_key(peer):  # else it is dialed again at once
-                        self._keys_refused.pop(peer, None)
-                        self._inputs.append(event)
-                    elif self._is_introduced(self._dialed[peer]):
-                        self._inputs.append(event)
                 case LinkUp(peer=peer):
-                    self._keys_refused.pop(peer, None)
                     self._links_up[peer] += 1
                     if self._links_up[peer] == 1:
                         self._inputs.append(event)
@@ -382,8 +303,7 @@ class ZmqTransport:
             self._inputs.append(PeerCutOff(verdict.peer, verdict.why, verdict.refused_s))
 
     def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
-        if peer in self._dialed:
-            self._drop_dialed(peer, linger_s)
+        self._outgoing.hang_up(peer, self._clock(), linger_s)
         self._incoming.hang_up(peer, self._clock(), linger_s)
         if self._links_up.pop(peer, 0):
             self._inputs.append(LinkDown(peer, reason))
@@ -405,41 +325,8 @@ class ZmqTransport:
     def _address_of(listener: Listener) -> str:
         return joined(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
 
-    def _drop_dialed(self, peer: bytes, linger_s: float) -> None:
-        self._dialed.pop(peer).close(linger_s, self._clock())
-
     def _wait_ms(self, timeout_s: float) -> int:
         if self._inputs:
             return 0
-        deadlines = [link.deadline for link in self._dialed.values() if not link.is_up]
-        deadlines += [trial.deadline for trial in self._trials]
-        deadlines.append(self._incoming.next_deadline())
-        until_s = min(deadlines, default=math.inf) - self._clock()
+        until_s = min(self._incoming.next_deadline(), self._outgoing.next_deadline()) - self._clock()
         return math.ceil(1000 * max(0.0, min(timeout_s, until_s, WAIT_S_MAX)))
-
-    def _turn_key(self, peer: bytes) -> bool:
-        """`peer` does not know the key that we dialed it with. Is there an earlier one to try?"""
-        self._keys_refused[peer] += 1
-        return self._keys_of_swarm is not None and self._keys_refused[peer] < len(self._keys_of_swarm.keys_for(peer))
-
-    def _permit_for(self, peer: bytes) -> Permit:
-        if self._keys_of_swarm is not None:
-            keys = self._keys_of_swarm.keys_for(peer)[self._keys_refused[peer] :]
-            key = keys[0] if keys else self._keys_of_swarm.key  # `peer` may have been banned since
-            return mint_permit(key, valid_for_s=MEMBER_PERMIT_S, now=self._wall_clock())
-        if self._permit is None:
-            raise NetworkError("no ticket: this node belongs to no swarm yet")
-        return self._permit
-
-    def _admit(self) -> None:
-        if self._keys_of_swarm is not None:
-            file_hash = spec_hash(without_owner(self._spec))
-            verifier = HelloVerifier(
-                self._keys_of_swarm,
-                self.key,
-                spec_hash(self._spec),
-                self._wall_clock,
-                file_hash,
-                backbone_in(self._spec),
-            )
-            self._incoming.admission.admit(verifier, self._spec)

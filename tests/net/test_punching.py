@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from crossing import Crossing
-from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until
+from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
 
 from gossip.net import answering, dialing, incoming, tcp
 from gossip.net.source_port import SourcePort
@@ -54,7 +54,7 @@ def poll_for(seconds: float, *nodes: LoopbackNode) -> None:
 
 
 def is_idle(node: LoopbackNode) -> bool:
-    return not node._dialed and not node._incoming._answers
+    return not node._outgoing.links and not node._incoming._answers
 
 
 @pytest.mark.parametrize("crossing", ["127.0.0.1", "::1"], indirect=True)
@@ -71,7 +71,7 @@ def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
     assert (ours.dialed, ours.route, ours.seen) == (True, Route.PUNCHED, crossing.addresses[0])
     assert (theirs.dialed, theirs.route, theirs.seen) == (False, Route.PUNCHED, crossing.addresses[1])
     assert theirs.greeting.name == "ann"
-    assert sorted(crossing.ports) == sorted([a._source.port, b._source.port])
+    assert sorted(crossing.ports) == sorted([a._outgoing.source.port, b._outgoing.source.port])
 
     assert a.send(b.key, [b"h", b"x" * 5000], "exchange") and b.send(a.key, [b"hello"], "membership")
     poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
@@ -176,8 +176,30 @@ def test_two_nodes_that_punch_each_other_at_once_get_one_link(
         high.punch(low.key, crossing.addresses[1], dials)
     poll_for(0.1, low, high)
     crossing.open()
-    poll_until(lambda: low.is_up(high.key) and high.is_up(low.key) and not high._dialed, low, high)
+    poll_until(lambda: low.is_up(high.key) and high.is_up(low.key) and not high._outgoing.links, low, high)
     assert [event.dialed for event in low.said + high.said] == [True, False]
+
+
+def test_a_punch_runs_beside_a_dial_and_ends_it(make_node: MakeNode, crossing: Crossing) -> None:
+    """The dial goes to the peer's address in its own home, where nothing answers us."""
+    a, b = make_node(), make_node()
+    with swallowing_address() as private:
+        a.dial(b.key, private, BUSY_S)
+        punch(a, b, crossing)
+    assert [link.address for link in a._outgoing.links] == [crossing.addresses[0]]
+    assert a.said == [LinkUp(b.key, dialed=True, address=crossing.addresses[0])]
+
+
+def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, crossing: Crossing) -> None:
+    a, b = make_node(), make_node()
+    crossing.open()
+    a.dial(b.key, b.address)
+    begin_punch(a, b, crossing)
+    poll_until(lambda: len(a._outgoing.links) == 2 and all(link.is_connected for link in a._outgoing.links), a)
+    poll_until(lambda: len(a._outgoing.links) == 1, a, b)
+    assert a.send(b.key, [b"hello"], "membership")
+    poll_until(lambda: b.all(FramesReceived), a, b)
+    assert len(a.all(LinkUp)) == 1 and not a.all(LinkDown)
 
 
 def test_a_punch_takes_no_name_and_answers_are_limited(
@@ -203,7 +225,7 @@ def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.M
     connect(a, b)
     connect(a, c)
     assert [event.seen for event in a.all(LinkUp)] == [b.address, c.address]
-    assert [event.seen for event in b.all(LinkUp) + c.all(LinkUp)] == [f"127.0.0.1:{a._source.port}"] * 2
+    assert [event.seen for event in b.all(LinkUp) + c.all(LinkUp)] == [f"127.0.0.1:{a._outgoing.source.port}"] * 2
 
 
 def test_a_dial_takes_any_port_where_its_own_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,10 +233,10 @@ def test_a_dial_takes_any_port_where_its_own_is_refused(make_node: MakeNode, mon
     a, b = make_node(), make_node()
     with socket.socket() as earlier:
         earlier.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        earlier.bind(("127.0.0.1", a._source.port))
+        earlier.bind(("127.0.0.1", a._outgoing.source.port))
         earlier.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
         connect(a, b)
-    assert b.all(LinkUp)[0].seen != f"127.0.0.1:{a._source.port}"
+    assert b.all(LinkUp)[0].seen != f"127.0.0.1:{a._outgoing.source.port}"
 
 
 def test_only_addresses_beyond_this_machine_and_its_cable_get_the_source_port() -> None:

@@ -188,7 +188,7 @@ for _ in range(200):
     while not other.send(busy.key, [b"news"], "membership"):
         other.poll(0.001)
 time.sleep(0.2)
-with tcp.shared(other._dialed[busy.key]._inflow.connection.fd) as connection:
+with tcp.shared(other._outgoing.links[0]._inflow.connection.fd) as connection:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # closing resets it
 other.close()
 time.sleep(1.2)  # a heartbeat is due

@@ -61,7 +61,7 @@ def test_a_member_is_dialed_again_that_closed_its_link_while_the_auditor_was_bus
     with Auditor(found.permit, found.endpoints) as auditor:
         auditor.refresh()
         (seen,) = auditor.living()
-        (link,) = auditor._transport._dialed.values()
+        (link,) = auditor._transport._outgoing.links
         tcp.cut(link._inflow.connection)
         first.wait_for("link_down", 60.0)
         shown = auditor.work_of(seen, 101_770)

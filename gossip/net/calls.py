@@ -1,0 +1,226 @@
+"""Reaches peers through meeting points, and is reached there: call -> introduction -> punch -> relay if that fails.
+
+Keeps a MeetingSession for each point, and says which connections to make. The transport makes them.
+"""
+
+from __future__ import annotations
+
+import enum
+import ipaddress
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gossip.errors import NetworkError
+from gossip.net import tcp
+from gossip.net.meeting.client import (
+    CALL_TIMEOUT_S,
+    CallFailed,
+    Introduced,
+    Lost,
+    MeetingEvent,
+    MeetingSession,
+    Registered,
+    RelayWanted,
+    relay_opening,
+)
+from gossip.net.security import KeyPair
+from gossip.net.ways import Way
+from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
+
+SESSIONS_MAX = 16  # each has a thread, and other members choose the points that we call at
+CALLERS_MAX = 256  # introductions that are remembered until their relay is wanted
+_NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # failures of a punch that a relay may cure
+_UNKNOWN_HOST = "0.0.0.0"  # for flood control, callers whose address the point does not tell count as one
+
+
+class Connect(NamedTuple):
+    """Dial, or only try, `peer` by this way, and report a failure to `goes_on`."""
+
+    peer: bytes
+    address: str
+    way: Way
+    is_trial: bool
+
+
+class Accept(NamedTuple):
+    """Answer a caller by this way. seen: its IP:PORT according to the point, or ""."""
+
+    peer: bytes
+    way: Way
+    seen: str
+
+    @property
+    def host(self) -> str:
+        return tcp.ip_of(self.seen) or _UNKNOWN_HOST
+
+
+Step = Connect | Accept | LinkRefused | AddressTried
+
+
+class _Stage(enum.Enum):
+    CALLING = enum.auto()
+    PUNCHING = enum.auto()
+    ASKING_FOR_RELAY = enum.auto()
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """One dial or trial of ours, until its last way has been handed out."""
+
+    peer: bytes
+    address: str
+    is_trial: bool
+    may_punch: bool
+    session: MeetingSession
+    deadline: float  # for the point's answer
+    stage: _Stage = _Stage.CALLING
+    token: str = ""
+
+    def failure(self, reason: str) -> LinkRefused | AddressTried:
+        """Always UNREACHABLE: the peer has refused nothing, and a later call may succeed."""
+        if self.is_trial:
+            return AddressTried(self.peer, self.address, "UNREACHABLE")
+        return LinkRefused(self.peer, self.address, "UNREACHABLE", reason)
+
+
+class Calls:
+    """source_port: the one we punch from. wake: is called, from another thread, when `poll` has news."""
+
+    def __init__(self, keys: KeyPair, source_port: int, wake: Callable[[], None]) -> None:
+        self._keys, self._source_port, self._wake = keys, source_port, wake
+        self._sessions: dict[str, MeetingSession] = {}  # by point, the most recently used last
+        self._problems: dict[str, str] = {}  # by point at which we wait; "" while it has registered us
+        self._calls: list[_Call] = []
+        self._callers: dict[tuple[str, str], Introduced] = {}  # by point and token
+
+    def wait_at(self, points: Sequence[str]) -> None:
+        """Register at these points, HOST:PORT each, and again after each loss."""
+        for point in points:
+            self._problems.setdefault(point, f"the meeting point {point} does not answer")
+            self._session(point).register()
+
+    def problem(self) -> str:
+        """Why no point has registered us; "" if one has, or if we wait at none."""
+        return "; ".join(self._problems.values()) if all(self._problems.values()) else ""
+
+    def call(self, peer: bytes, address: str, now: float, *, is_trial: bool, may_punch: bool = True) -> None:
+        """Begin to reach `peer` at an address through a meeting point. Raises NetworkError."""
+        point = tcp.checked_address(meeting_point_of(tcp.checked_address(address)))
+        if point not in self._sessions and len(self._sessions) >= SESSIONS_MAX:
+            self._close_idle_session()
+        session = self._session(point)
+        self._calls.append(_Call(peer, address, is_trial, may_punch, session, _answer_by(now)))
+        session.call(peer)
+
+    def is_calling(self, peer: bytes) -> bool:
+        return any(call.peer == peer and not call.is_trial for call in self._calls)
+
+    def count(self, *, is_trial: bool) -> int:
+        """The dials, or the trials, that wait for a point's answer, and so have no socket."""
+        return sum(call.is_trial == is_trial and call.stage is not _Stage.PUNCHING for call in self._calls)
+
+    def cancel(self, peer: bytes) -> None:
+        """Forget the dial of `peer`."""
+        self._calls = [call for call in self._calls if call.peer != peer or call.is_trial]
+
+    def goes_on(self, result: LinkRefused | AddressTried, now: float) -> bool:
+        """Take the result of a dial or trial. True: it was a punch, and is not final, since the relay comes next."""
+        ours = result.peer, result.address, isinstance(result, AddressTried), _Stage.PUNCHING
+        call = next(
+            (call for call in self._calls if (call.peer, call.address, call.is_trial, call.stage) == ours), None
+        )
+        if call is None:
+            return False
+        if result.code not in _NO_CONNECTION:
+            self._calls.remove(call)
+            return False
+        self._ask_for_relay(call, now)
+        return True
+
+    def poll(self, now: float) -> Iterator[Step]:
+        for session in list(self._sessions.values()):
+            for event in session.events():
+                yield from self._on_event(session, event, now)
+        for call in [call for call in self._calls if call.stage is not _Stage.PUNCHING and now >= call.deadline]:
+            self._calls.remove(call)
+            yield call.failure(f"the meeting point {call.session.point} does not answer")
+
+    def close(self) -> None:
+        while self._sessions:
+            self._sessions.popitem()[1].close()
+
+    def _session(self, point: str) -> MeetingSession:
+        known = self._sessions.pop(point, None)
+        self._sessions[point] = known or MeetingSession(
+            point, self._keys, source_port=self._source_port, wake=self._wake
+        )
+        return self._sessions[point]
+
+    def _close_idle_session(self) -> None:
+        """Raises NetworkError if none is idle."""
+        in_use = {*self._problems, *(call.session.point for call in self._calls)}
+        idle = next((point for point in self._sessions if point not in in_use), None)
+        if idle is None:
+            raise NetworkError(f"{SESSIONS_MAX} other meeting points are in use already")
+        self._sessions.pop(idle).close()
+
+    def _on_event(self, session: MeetingSession, event: MeetingEvent, now: float) -> Iterator[Step]:
+        calls = [call for call in self._calls if call.session is session]
+        match event:
+            case Registered():
+                self._problems[session.point] = ""
+            case Lost(why=why) if session.point in self._problems:
+                self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {why}"
+            case Introduced(is_caller=False):
+                yield from self._on_called(session.point, event)
+            case Introduced(peer=peer):
+                if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
+                    yield from self._on_introduced(call, event, now)
+            case RelayWanted(token=token, proxy=proxy):
+                way = Way(Route.RELAYED, proxy, opening=relay_opening(token))
+                if caller := self._callers.pop((session.point, token), None):
+                    yield Accept(caller.peer, way, caller.address)
+                elif call := next((call for call in calls if call.token == token), None):
+                    self._calls.remove(call)
+                    yield Connect(call.peer, call.address, way, call.is_trial)
+            case CallFailed(peer=peer, reason=reason):
+                if call := next((one for one in calls if one.peer == peer and one.stage is not _Stage.PUNCHING), None):
+                    self._calls.remove(call)
+                    yield call.failure(reason)
+
+    def _on_called(self, point: str, introduced: Introduced) -> Iterator[Step]:
+        self._callers[point, introduced.token] = introduced
+        if len(self._callers) > CALLERS_MAX:
+            del self._callers[next(iter(self._callers))]
+        if way := _punch(introduced):
+            yield Accept(introduced.peer, way, introduced.address)
+
+    def _on_introduced(self, call: _Call, introduced: Introduced, now: float) -> Iterator[Step]:
+        call.token = introduced.token
+        if call.may_punch and (way := _punch(introduced)):
+            call.stage = _Stage.PUNCHING
+            yield Connect(call.peer, call.address, way, call.is_trial)
+        else:
+            self._ask_for_relay(call, now)
+
+    @staticmethod
+    def _ask_for_relay(call: _Call, now: float) -> None:
+        call.stage, call.deadline = _Stage.ASKING_FOR_RELAY, _answer_by(now)
+        call.session.ask_for_relay(call.token)
+
+
+def _answer_by(now: float) -> float:
+    """A session reports a timeout itself, with its cause. But it ignores the request for a relay whose token is old."""
+    return now + CALL_TIMEOUT_S + 0.5
+
+
+def _punch(introduced: Introduced) -> Way | None:
+    """The punch that an introduction asks for. None without an address, or to this machine, where SYNs cannot cross."""
+    if not tcp.is_number(introduced.address):
+        return None
+    host = ipaddress.ip_address(tcp.ip_of(introduced.address))
+    if host.is_loopback or host.is_unspecified:
+        return None
+    return Way(Route.PUNCHED, introduced.address, introduced.source_port)

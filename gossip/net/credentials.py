@@ -1,0 +1,38 @@
+"""What a node shows when it dials: a ticket's permit or, as a member, one that it makes from a key of the swarm."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from gossip.errors import NetworkError
+from gossip.net.security import MEMBER_PERMIT_S, Keyring, Permit, mint_permit
+
+
+class Credentials:
+    """permit: a ticket's. keys: the swarm's; None until we are a member."""
+
+    def __init__(self, wall_clock: Callable[[], float]) -> None:
+        self.permit: Permit | None = None
+        self.keys: Keyring | None = None
+        self._wall_clock = wall_clock
+        self._refused: Counter[bytes] = Counter()  # by peer that we dial: how many of the swarm's keys, so far
+
+    def permit_for(self, peer: bytes) -> Permit:
+        """Raises NetworkError if we have neither a ticket nor a key."""
+        if self.keys is not None:
+            keys = self.keys.keys_for(peer)[self._refused[peer] :]
+            key = keys[0] if keys else self.keys.key  # `peer` may have been banned since
+            return mint_permit(key, valid_for_s=MEMBER_PERMIT_S, now=self._wall_clock())
+        if self.permit is None:
+            raise NetworkError("no ticket: this node belongs to no swarm yet")
+        return self.permit
+
+    def turn_key(self, peer: bytes) -> bool:
+        """`peer` does not know the key that we dialed it with. Is there an earlier one to try?"""
+        self._refused[peer] += 1
+        return self.keys is not None and self._refused[peer] < len(self.keys.keys_for(peer))
+
+    def start_over(self, peer: bytes) -> None:
+        """Dial `peer` with the latest key next time."""
+        self._refused.pop(peer, None)

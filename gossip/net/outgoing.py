@@ -1,0 +1,267 @@
+"""The links that this node opens, and its tests of addresses: by a plain dial, a punch, or a call at a meeting point.
+
+A peer may be dialed and punched at the same time. The first of the two that comes up ends the other, unless that is
+connected already: the peer then keeps the newer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Container, Iterator, Sequence
+
+import zmq
+
+from gossip.errors import NetworkError
+from gossip.net import tcp
+from gossip.net.accepting import LINGER_S
+from gossip.net.attempts import Detour
+from gossip.net.calls import Accept, Calls, Connect, Step
+from gossip.net.credentials import Credentials
+from gossip.net.dialing import DialedLink, Trial
+from gossip.net.incoming import Incoming
+from gossip.net.name_lookup import NameLookup
+from gossip.net.security import OTHER_KEY_CODES, KeyPair, Welcome
+from gossip.net.sockets import Intake
+from gossip.net.source_port import SourcePort
+from gossip.net.ways import Way
+from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
+
+LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
+TRIALS_MAX = 8  # tests of other members' addresses at the same time
+
+
+class Outgoing:
+    """Its sockets are registered with `poller`. Methods return what has happened at once.
+
+    incoming: accepts the links that others punch or call for. hello_for(peer): may raise NetworkError.
+    is_up(peer): has it any link, according to the events so far?
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context,
+        poller: zmq.Poller,
+        keys: KeyPair,
+        intake: Intake,
+        greeting: Greeting,
+        *,
+        incoming: Incoming,
+        credentials: Credentials,
+        detour: Detour | None,
+        hello_for: Callable[[bytes], bytes],
+        is_up: Callable[[bytes], bool],
+        wake: Callable[[], None],
+    ) -> None:
+        self._context, self._poller, self._keys, self._intake, self._greeting = context, poller, keys, intake, greeting
+        self._incoming, self._credentials, self._detour = incoming, credentials, detour
+        self._hello_for, self._is_up = hello_for, is_up
+        self.source = SourcePort()
+        self.calls = Calls(keys, self.source.port, wake)
+        self.links: list[DialedLink] = []
+        self._newest: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
+        self._trials: list[Trial] = []
+        self._names = NameLookup(wake)
+
+    def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_PATIENCE_S) -> list[WireEvent]:
+        """Nothing happens if `peer` is up, or is being dialed."""
+        is_dialed = any(link.peer == peer and not _is_introduced(link) for link in self.links)
+        if is_dialed or self._is_up(peer) or self.calls.is_calling(peer):
+            return []
+        if not meeting_point_of(address):
+            return self._connect(peer, address, None, now, connect_s)
+        try:
+            self._check_may_dial(peer, now)
+            self.calls.call(peer, address, now, is_trial=False)
+        except NetworkError as error:
+            return [LinkRefused(peer, address, "CANNOT_DIAL", str(error))]
+        return []
+
+    def punch(self, peer: bytes, address: str, dials: bool, now: float) -> list[WireEvent]:
+        """With `dials`, nothing happens if `peer` is up, or is being punched."""
+        if not tcp.is_number(address):
+            return [LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name")] if dials else []
+        way = Way(Route.PUNCHED, address, self.source.port)
+        if not dials:
+            return self._accept(Accept(peer, way, address), now)
+        if self._is_up(peer) or any(link.peer == peer and _is_introduced(link) for link in self.links):
+            return []
+        return self._connect(peer, address, way, now)
+
+    def try_address(self, peer: bytes, address: str, now: float) -> list[WireEvent]:
+        if len(self._trials) + self.calls.count(is_trial=True) >= TRIALS_MAX:
+            return [AddressTried(peer, address, "CANNOT_DIAL")]
+        if not meeting_point_of(address):
+            return self._try(peer, address, None, now)
+        try:  # a link with that peer may have the only pair of ports that a punch can use
+            self.calls.call(peer, address, now, is_trial=True, may_punch=not self._is_up(peer))
+        except NetworkError:
+            return [AddressTried(peer, address, "CANNOT_DIAL")]
+        return []
+
+    def send(self, peer: bytes, frames: Sequence[bytes]) -> bool | None:
+        """Whether the message is queued; None if `peer` has no link here."""
+        link = self._newest.get(peer)
+        return link.send(frames) if link is not None else None
+
+    def welcome_from(self, peer: bytes) -> Welcome | None:
+        link = self._newest.get(peer)
+        return link.welcome if link is not None else None
+
+    def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
+        self.calls.cancel(peer)
+        for link in [link for link in self.links if link.peer == peer]:
+            self._drop(link, linger_s if link.is_up else 0, now)
+
+    def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
+        """What has happened. ready: the sockets that can be read."""
+        for link in list(self.links):
+            if not link.is_over:  # else another link has just made it needless
+                yield from self._poll_link(link, ready, now)
+        for trial in list(self._trials):
+            if (tried := trial.outcome(now)) is not None:
+                self._trials.remove(trial)
+                trial.close()
+                if not self.calls.goes_on(tried, now):
+                    yield tried
+        for step in self.calls.poll(now):
+            yield from self._follow(step, now)
+
+    def next_deadline(self) -> float:
+        waiting: list[DialedLink | Trial] = [*(link for link in self.links if not link.is_up), *self._trials]
+        return min((one.deadline for one in waiting), default=math.inf)
+
+    def close(self, now: float) -> None:
+        """Queued messages get LINGER_S to be sent."""
+        self.calls.close()
+        while self._trials:
+            self._trials.pop().close()
+        for link in list(self.links):
+            self._drop(link, LINGER_S if link.is_up else 0, now)
+        self.source.close()
+
+    def _poll_link(self, link: DialedLink, ready: Container[object], now: float) -> Iterator[WireEvent]:
+        events = list(link.read(now)) if link.socket in ready or link.monitor in ready else []
+        if not link.is_over:
+            events += link.on_time(now)
+        if link.is_over:
+            self._drop(link, 0, now)
+        elif link.is_punching and self._is_up(link.peer):
+            self._drop(link, 0, now)
+            self.calls.cancel(link.peer)
+        for event in events:
+            if isinstance(event, LinkRefused):
+                yield from self._on_refused(link, event, now)
+                continue
+            if isinstance(event, LinkUp):
+                self._on_up(link, now)
+            yield event
+
+    def _on_up(self, link: DialedLink, now: float) -> None:
+        self._credentials.start_over(link.peer)
+        self.calls.cancel(link.peer)
+        if not link.is_over:
+            self._newest[link.peer] = link
+            for other in [other for other in self.links if other.peer == link.peer and not other.is_connected]:
+                self._drop(other, 0, now)
+
+    def _on_refused(self, link: DialedLink, refusal: LinkRefused, now: float) -> list[WireEvent]:
+        if self.calls.goes_on(refusal, now):
+            return []
+        if refusal.code not in OTHER_KEY_CODES or not self._credentials.turn_key(link.peer):
+            self._credentials.start_over(link.peer)
+            return [refusal]
+        # Only a new introduction can repeat a punch. That one takes the earlier key.
+        return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
+
+    def _follow(self, step: Step, now: float) -> list[WireEvent]:
+        """Do what a call needs next."""
+        match step:
+            case Accept():
+                return self._accept(step, now)
+            case Connect(peer, address, way, is_trial=True):
+                return self._try(peer, address, way, now)
+            case Connect(peer, address, way) if not self._is_up(peer):
+                return self._connect(peer, address, way, now)
+            case Connect(peer):
+                self.calls.cancel(peer)
+                return []
+            case LinkRefused(peer=peer):
+                self._credentials.start_over(peer)
+        return [step]
+
+    def _connect(
+        self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
+    ) -> list[WireEvent]:
+        """way: None for a plain dial of `address`."""
+        try:
+            self._check_may_dial(peer, now)
+            hello = self._hello_for(peer)
+            link = DialedLink(
+                self._context,
+                self._poller,
+                self._keys,
+                peer,
+                address,
+                way or self._names.look_up(tcp.checked_address(address)),
+                hello,
+                self._intake,
+                now,
+                greeting=self._greeting,
+                is_member=self._credentials.keys is not None,
+                connect_s=connect_s,
+                detour=self._detour,
+                source=self.source,
+            )
+        except (NetworkError, zmq.ZMQError) as error:
+            refusal = LinkRefused(peer, address, "CANNOT_DIAL", str(error))
+            return [] if self.calls.goes_on(refusal, now) else [refusal]
+        self.links.append(link)
+        self._settle_crossed_punches()
+        return []
+
+    def _try(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
+        try:
+            numbers = way or self._names.look_up(tcp.checked_address(address))
+            trial = Trial(self._context, self._poller, self._keys, peer, address, numbers, now, self._detour)
+        except (NetworkError, zmq.ZMQError):
+            tried = AddressTried(peer, address, "CANNOT_DIAL")
+            return [] if self.calls.goes_on(tried, now) else [tried]
+        self._trials.append(trial)
+        return []
+
+    def _accept(self, accept: Accept, now: float) -> list[WireEvent]:
+        dropped = self._incoming.answer(accept.peer, accept.way, accept.host, now)
+        self._settle_crossed_punches()
+        return dropped
+
+    def _check_may_dial(self, peer: bytes, now: float) -> None:
+        """Raises NetworkError."""
+        if peer == self._keys.public:
+            raise NetworkError("this key is our own")
+        if refused_s := self._intake.guard.refused_for(peer, now):
+            raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
+        if len(self.links) + self.calls.count(is_trial=False) >= LINKS_DIALED_MAX:
+            raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
+
+    def _settle_crossed_punches(self) -> None:
+        """Two nodes that punch each other at once have one pair of ports for both links. The lower key dials."""
+        for link in self.links:
+            if link.is_punching and self._incoming.is_punching(link.way.number):
+                if self._keys.public < link.peer:
+                    self._incoming.stop_punching(link.way.number)
+                else:
+                    link.stop_punching()
+
+    def _drop(self, link: DialedLink, linger_s: float, now: float) -> None:
+        self.links.remove(link)
+        link.close(linger_s, now)
+        if self._newest.get(link.peer) is link:
+            del self._newest[link.peer]
+            self._newest.update((other.peer, other) for other in self.links if other.peer == link.peer and other.is_up)
+
+
+def _is_introduced(link: DialedLink) -> bool:
+    """Is it a punch that a member has arranged? One by a meeting point has that point's address."""
+    return link.way.punches(link.address)

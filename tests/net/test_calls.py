@@ -1,0 +1,187 @@
+"""Links through a meeting point. On loopback they are relayed at once; punches through routers are in tests/homes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+import pytest
+from crossing import Crossing
+from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
+
+from gossip.net import answering, calls, dialing
+from gossip.net.join import join_swarm
+from gossip.net.meeting import client
+from gossip.net.meeting.client import Introduced
+from gossip.net.meeting.limits import Limits
+from gossip.net.meeting.server import MeetingPoint
+from gossip.net.ways import Way
+from gossip.protocol.interface.routes import Route, through
+from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", BUSY_S)
+
+
+@pytest.fixture
+def point() -> Iterator[MeetingPoint]:
+    with MeetingPoint(0, host="127.0.0.1") as made:
+        yield made
+
+
+def waiting(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
+    node = make_node(listens=False)
+    node.wait_at([f"127.0.0.1:{point.port}"])
+    assert node.meeting_problem(BUSY_S) == ""
+    return node
+
+
+def call(a: LoopbackNode, b: LoopbackNode) -> None:
+    a.dial(b.key, b.address)
+    poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
+
+
+def refusal_of(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode) -> LinkRefused:
+    a.dial(peer, address)
+    poll_until(lambda: a.all(LinkRefused), a, *others)
+    return a.all(LinkRefused)[0]
+
+
+def punch_at(monkeypatch: pytest.MonkeyPatch, crossing: Crossing, seconds: float) -> None:
+    def punch(introduced: Introduced) -> Way:
+        return Way(Route.PUNCHED, crossing.addresses[introduced.is_caller], introduced.source_port)
+
+    monkeypatch.setattr(calls, "_punch", punch)
+    monkeypatch.setattr(dialing, "PUNCH_S", seconds)
+    monkeypatch.setattr(answering, "PUNCH_S", seconds)
+
+
+def test_a_relayed_link_carries_messages_and_ends_like_any_other(make_node: MakeNode, point: MeetingPoint) -> None:
+    a, b = make_node(listens=False), waiting(make_node, point)
+    call(a, b)
+    assert [(event.route, event.seen) for event in a.all(LinkUp) + b.all(LinkUp)] == [(Route.RELAYED, "")] * 2
+    assert a.all(LinkUp)[0].address == b.address == through(f"127.0.0.1:{point.port}")
+
+    a.send(b.key, [b"header", b"x" * 100_000], "exchange")
+    poll_until(lambda: b.all(FramesReceived), a, b)
+    b.send(a.key, [b"bye"], "membership")
+    b.hang_up(a.key)
+    poll_until(lambda: a.all(LinkDown) and not point.counters().relays, a, b)
+    assert a.all(FramesReceived) == [FramesReceived(b.key, (b"bye",))]
+    assert point.counters().relayed_bytes > 100_000
+
+
+def test_a_punched_link_needs_no_relay_and_outlasts_the_point(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crossing = Crossing()
+    crossing.open()
+    punch_at(monkeypatch, crossing, BUSY_S)
+    try:
+        with MeetingPoint(0, host="127.0.0.1") as point:
+            a, b = make_node(), waiting(make_node, point)
+            call(a, b)
+        poll_until(lambda: b.meeting_problem(0), a, b)
+        a.send(b.key, [b"hello"], "membership")
+        poll_until(lambda: b.all(FramesReceived), a, b)
+    finally:
+        crossing.close()
+    assert {event.route for event in a.all(LinkUp) + b.all(LinkUp)} == {Route.PUNCHED}
+    assert sorted(crossing.ports) == sorted(node._outgoing.source.port for node in (a, b))
+    assert not point.counters().relayed_bytes
+
+
+def test_a_dial_and_a_trial_take_the_relay_after_a_failed_punch(
+    make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closed = Crossing()
+    punch_at(monkeypatch, closed, 0.05)
+    a, b = make_node(), waiting(make_node, point)
+    a.try_address(b.key, b.address)
+    poll_until(lambda: a.said, a, b)
+    assert a.said == [AddressTried(b.key, b.address, "")] and not b.all(LinkUp)
+    call(a, b)
+    closed.close()
+    assert a.all(LinkUp)[0].route is Route.RELAYED and not a.all(LinkRefused)
+
+
+def test_a_newcomer_joins_by_a_ticket_that_names_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
+    member, newcomer = waiting(make_node, point), make_node(is_member=False)
+    with running(member):
+        assert join_swarm(newcomer, ticket_of(member), BUSY_S).seed == member.key
+
+
+def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
+    make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else one flooding peer would shut out all that use the same relay."""
+    on_called = calls.Calls._on_called
+    monkeypatch.setattr(calls, "_punch", lambda _: None)
+    monkeypatch.setattr(
+        calls.Calls,
+        "_on_called",
+        lambda self, where, event: on_called(self, where, dataclasses.replace(event, address="192.0.2.7:9")),
+    )
+    a, b = make_node(), waiting(make_node, point)
+    call(a, b)
+    b.on_useless(a.key, "TOO_LARGE", 10**9)
+    poll_until(lambda: a.all(LinkDown), a, b)
+    guard, now = b._intake.guard, b._clock()
+    assert not guard.allows_link("192.0.2.7", now) and guard.allows_link("127.0.0.1", now)
+
+
+def test_a_refusal_says_that_the_point_cannot_be_reached(make_node: MakeNode) -> None:
+    refusal = refusal_of(make_node(), b"p" * 32, through(closed_address()))
+    assert refusal.code == "UNREACHABLE"
+    assert refusal.reason == f"the meeting point {closed_address()} cannot be reached: connection refused"
+
+
+def test_a_refusal_says_that_the_member_does_not_wait_there(make_node: MakeNode, point: MeetingPoint) -> None:
+    refusal = refusal_of(make_node(), b"p" * 32, through(f"127.0.0.1:{point.port}"))
+    assert refusal.code == "UNREACHABLE" and "does not wait" in refusal.reason
+
+
+def test_a_refusal_says_that_the_relay_is_used_up(make_node: MakeNode) -> None:
+    with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
+        b = waiting(make_node, point)
+        assert "relay" in refusal_of(make_node(), b.key, b.address, b).reason
+
+
+def test_a_banned_key_gets_no_relayed_link(
+    make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
+    a, b = make_node(), waiting(make_node, point)
+    b.ban(a.key)
+    assert "relay" in refusal_of(a, b.key, b.address, b).reason and not b.all(LinkUp)
+
+
+def test_a_node_waits_again_at_a_point_that_has_restarted(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "RETRY_FIRST_S", 0.02)
+    with MeetingPoint(0, host="127.0.0.1") as first:
+        b = waiting(make_node, first)
+    poll_until(lambda: b.meeting_problem(0), b)
+    assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.meeting_problem(0)
+    with MeetingPoint(first.port, host="127.0.0.1"):
+        assert b.meeting_problem(BUSY_S) == ""
+        call(make_node(), b)
+
+
+def test_one_point_that_works_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
+    node = make_node()
+    node.wait_at([closed_address(), f"127.0.0.1:{point.port}"])
+    assert node.meeting_problem(BUSY_S) == ""
+
+
+def test_sessions_are_limited_and_idle_ones_make_room(
+    make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "SESSIONS_MAX", 1)
+    a, b = make_node(), waiting(make_node, point)
+    a.dial(b"p" * 32, through(closed_address()))
+    a.dial(b.key, b.address)
+    poll_until(lambda: len(a.said) == 2, a)
+    assert [event.code for event in a.said] == ["CANNOT_DIAL", "UNREACHABLE"]
+    call(a, b)
