@@ -73,7 +73,7 @@ def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> 
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
     poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
-    b._drop_dialed(a.key, 0)
+    b._outgoing.hang_up(a.key, time.monotonic(), 0)
     b._links_up[a.key] -= 1
     poll_until(lambda: a._links_up[b.key] == 1, a, b)
     assert not a.all(LinkDown)
