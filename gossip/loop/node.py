@@ -153,7 +153,7 @@ class BackgroundNode:
         # For members without a link. A key of its own, so that the node's links stay as they are.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return mean_with(own, links, transport, spec_hash, endpoints, within_s)
+            return mean_with(own, transport, spec_hash, endpoints, within_s, links)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""

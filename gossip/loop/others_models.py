@@ -32,11 +32,11 @@ Endpoint = tuple[str, bytes]  # HOST:PORT, several with commas, or ""; public ke
 
 def mean_with(
     own: Vector,
-    links: MemberLinks,
     transport: ZmqTransport,
     spec_hash: bytes,
     endpoints: Sequence[Endpoint],
     within_s: float,
+    links: MemberLinks | None = None,
 ) -> tuple[Vector, int]:
     """The mean of our model, float32[n * BLOCK], and those that arrive in time from the members at these endpoints.
 
@@ -56,7 +56,12 @@ class _Routes:
     """Reaches each member over the node's link with it; where there is none, by dialing it once."""
 
     def __init__(
-        self, links: MemberLinks, transport: ZmqTransport, spec_hash: bytes, asked: Sequence[Endpoint], mean: _Mean
+        self,
+        links: MemberLinks | None,
+        transport: ZmqTransport,
+        spec_hash: bytes,
+        asked: Sequence[Endpoint],
+        mean: _Mean,
     ) -> None:
         self._links, self._transport, self._mean = links, transport, mean
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._on_event)
@@ -66,8 +71,10 @@ class _Routes:
     def request(self, peer: bytes, index: int) -> None:
         if self._transport.is_up(peer):
             self._fetcher.send(peer, FragmentRequest(index))
-        else:
+        elif self._links is not None:
             self._links.request(peer, index, self._deliver)
+        else:
+            self._deliver(LinkDown(peer, "there is no link"))
 
     def poll(self, timeout_s: float) -> None:
         """Pass on to the mean what has arrived. Waits for the first event, `timeout_s` at most."""

@@ -25,7 +25,7 @@ CONNECT_S_MIN = 0.75
 REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
-MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", "NOT_THERE", "BUSY", "NO_RELAY"})
+MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY"})
 
 ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
