@@ -1,0 +1,45 @@
+"""Fixtures that run gossip in a lab of homes, and show what its processes said when a test fails."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fork_server import ForkServer
+from home_lab import Commands, internet
+from homelab import Internet
+from processes import ONE_THREAD
+
+
+@pytest.fixture(scope="session")
+def forks() -> Iterator[ForkServer]:
+    server = ForkServer(os.environ | ONE_THREAD)
+    yield server
+    server.close()
+
+
+@pytest.fixture
+def net() -> Iterator[Internet]:
+    with internet() as lab:
+        yield lab
+
+
+@pytest.fixture
+def gossip(net: Internet, tmp_path: Path, forks: ForkServer, request: pytest.FixtureRequest) -> Iterator[Commands]:
+    commands = Commands(tmp_path, forks)
+    yield commands
+    if getattr(request.node, "has_failed", False):
+        print("\n".join(process.story() for process in commands.processes))
+    for process in commands.processes:
+        process.close()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Any:
+    report = yield
+    if report.when == "call" and report.failed:
+        item.has_failed = True  # type: ignore[attr-defined]
+    return report
