@@ -174,7 +174,7 @@ class Lifecycle:
     def _new_joiner(self) -> Joiner:
         """A download of all fragments if the state comes from members, else one that is done already."""
         fragments = self._settings.fragments if self.source == Source.SWARM else 0
-        return Joiner(fragments, self._membership, self._rng)
+        return Joiner(fragments, self._membership, self._rng, self._links.is_out_of_reach)
 
     # -- Training and pauses -------------------------------------------------------------------------
 

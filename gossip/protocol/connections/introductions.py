@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from gossip.protocol.connections.room import LINKS_FEW
 from gossip.protocol.connections.targets import Ip, ip_of, is_forbidden, is_numeric, is_private, scope_of
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import (
@@ -29,6 +28,7 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkUp, Punch
+from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Membership
 
 ANSWER_WITHIN_S = 2.0  # timeout of a request to a neighbour
@@ -116,6 +116,10 @@ class Introductions:
     def is_under_way(self, peer: bytes) -> bool:
         return peer in self._attempts
 
+    def has_failed(self, peer: bytes) -> bool:
+        """Has our last attempt to reach `peer` ended without a link?"""
+        return peer in self._failed
+
     def is_punching(self, peer: bytes, address: str) -> bool:
         return peer in self._attempts and self._attempts[peer].address == address
 
@@ -174,7 +178,8 @@ class Introductions:
         return [Emit("punch_failed", {"peer": peer.hex()[:8], "address": attempt.address})]
 
     def on_message(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
-        if peer not in self._neighbours or not self._membership.is_alive(peer):
+        """A client, which is no member, may ask for introductions too. Only a member is followed."""
+        if peer not in self._neighbours:
             return [Send(peer, Neighbours())] if isinstance(message, NeighboursRequest) else []
         match message:
             case NeighboursRequest():
@@ -185,7 +190,7 @@ class Introductions:
             case IntroductionRequest(wanted):
                 return self._introduce(peer, wanted, now)
             case Introduction():
-                return self._follow(peer, message, now)
+                return self._follow(peer, message, now) if self._membership.is_alive(peer) else []
 
     # -- Asking --------------------------------------------------------------------------------------
 
@@ -264,8 +269,9 @@ class Introductions:
         self._made.add(asker, now)
         one, other = self._neighbours[asker], self._neighbours[wanted]
         # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
-        # the same if both ends ask at once.
-        dials = other.listens_there or (not one.listens_there and asker < wanted)
+        # the same if both ends ask at once. A client accepts no links, so it always dials.
+        is_client = asker not in self._membership.members
+        dials = is_client or other.listens_there or (not one.listens_there and asker < wanted)
         return [
             Send(wanted, Introduction(asker, one.seen, not dials)),
             Send(asker, Introduction(wanted, other.seen, dials)),

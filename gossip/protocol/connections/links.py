@@ -22,13 +22,14 @@ from gossip.protocol.connections.duplicate_keys import DuplicateKeys
 from gossip.protocol.connections.introductions import IntroductionMessage, Introductions
 from gossip.protocol.connections.network_partition import NetworkPartition
 from gossip.protocol.connections.reachability import Reachability
-from gossip.protocol.connections.room import LINKS_FEW, LINKS_MAX, LINKS_WANTED, closable, depends_on_us, surplus
+from gossip.protocol.connections.room import LINKS_MAX, LINKS_WANTED, closable, depends_on_us, surplus
 from gossip.protocol.connections.split_detection import SplitDetection
 from gossip.protocol.connections.targets import is_private
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
-from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.routes import Route, direct_in, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, LinkUp, ShutOut
+from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Member, Membership
 
 __all__ = ["LINKS_MAX", "LINKS_WANTED", "Links"]
@@ -90,6 +91,7 @@ class Links:
         self.introductions = Introductions(membership, rng, lambda: self.reachability.addresses)
         self._failed: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
         self._full_until: dict[bytes, float] = {}  # peers that have closed our link to make room
+        self._last_peer: bytes | None = None  # of the link that ended last
         self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old one
         self._rotates_by_introduction = False  # a replacement is still to be asked for
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
@@ -101,6 +103,12 @@ class Links:
     def relayed(self) -> int:
         """How many of our links a meeting point relays."""
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
+
+    def is_out_of_reach(self, peer: bytes) -> bool:
+        """Has a punch to this member failed, with no address and no meeting point left to try?"""
+        if not self.introductions.has_failed(peer) or not self._needs_introduction(peer):
+            return False
+        return self._failed.get(peer, set()).issuperset(filter(None, self._membership.members[peer].address.split(",")))
 
     def next_deadline(self) -> float:
         return self._next_check_at
@@ -185,6 +193,7 @@ class Links:
         if self.up.pop(peer, None) is None:
             return []
         self._back_off(peer, now)
+        self._last_peer = peer
         effects: list[Effect] = [Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})]
         return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED else effects
 
@@ -217,7 +226,7 @@ class Links:
         self._next_check_at = now + CHECK_EVERY_S
         missing = max(0, LINKS_WANTED - self._useful_links())
         shall_rotate = self._rotate_at is not None and now >= self._rotate_at
-        effects = self.introductions.on_tick(now) + self._make_room()
+        effects = self.introductions.on_tick(now) + self._make_room() + self._dial_last_peer(now)
         if missing > len(self._dialing) or shall_rotate:
             effects += self._dial_some(missing, shall_rotate, now)
         elif missing or self._rotates_by_introduction:
@@ -254,7 +263,16 @@ class Links:
     def _useful_links(self) -> int:
         """Our links, without those to peers that only we connect to the swarm."""
         linked = map(self._membership.members.get, self.up)
-        return sum(member is None or not depends_on_us(member) or bool(_direct(member.address)) for member in linked)
+        return sum(member is None or not depends_on_us(member) or bool(direct_in(member.address)) for member in linked)
+
+    def _dial_last_peer(self, now: float) -> list[Effect]:
+        """Without links, dial the last peer again: where few can be dialed, a random draw seldom finds one."""
+        if self.up or self._last_peer is None or not self._membership.is_alive(self._last_peer):
+            return []
+        return self.seek([self._last_peer], now) if self._are_some_hidden() else []
+
+    def _are_some_hidden(self) -> bool:
+        return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
 
     def _dial_some(self, missing: int, shall_rotate: bool, now: float) -> list[Effect]:
         """Dial random members, and ask for introductions beside that: most dials to home addresses fail."""
@@ -275,7 +293,7 @@ class Links:
     def _ask_for_introductions(self, missing: int, now: float) -> list[Effect]:
         introductions = self.introductions
         count = max(missing - introductions.under_way, self._rotates_by_introduction)
-        if not count or not any(self._needs_introduction(member.key) for member in self._membership.members.alive()):
+        if not count or not self._are_some_hidden():
             return []
         effects = introductions.ask_for_lists(now)
         for peer in introductions.draw(self._needs_introduction, now)[:count]:
@@ -290,14 +308,14 @@ class Links:
         member = self._membership.members[peer]
         if member.state != State.ALIVE or peer in self.up:
             return False
-        untried = [address for address in _direct(member.address) if address not in self._failed.get(peer, ())]
+        untried = [address for address in direct_in(member.address) if address not in self._failed.get(peer, ())]
         return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
 
     def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
         """Where to dial a living member. Its meeting points are left out while an introduction may still come."""
         is_beside = member.first_address and self.introductions.shares_our_router(member.key)
         addresses = member.first_address if is_beside else member.address
-        direct = ",".join(_direct(addresses))
+        direct = ",".join(direct_in(addresses))
         if direct == addresses or (may_relay and not self.introductions.may_reach(member.key, now)):
             return addresses
         return direct
@@ -402,8 +420,3 @@ class Links:
             return []
         closed = surplus(self.up, self._membership.members, [*newest, *self.spared()])
         return [effect for peer in closed for effect in self.hang_up(peer, "rotated")]
-
-
-def _direct(addresses: str) -> list[str]:
-    """Those of the comma-separated addresses that lead through no meeting point."""
-    return [address for address in addresses.split(",") if address and not meeting_point_of(address)]

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from gossip.protocol.members.member import Member, is_trained
+from gossip.protocol.members.member import LINKS_FEW, Member, is_trained
 
 LINKS_WANTED = 8
 LINKS_MAX = 16  # without those that peers depend on
 LINKS_HARD_MAX = 128  # with them
-# A peer with at most so many links depends on each. Not 1: two neighbours may close theirs at the same time, or its
-# other link may lead to a flatmate that has no other either.
-LINKS_FEW = 2
 
 
 def depends_on_us(member: Member | None) -> bool:

@@ -45,6 +45,11 @@ def meeting_points_in(addresses: str) -> list[str]:
     return list(dict.fromkeys(filter(None, map(meeting_point_of, addresses.split(",")))))
 
 
+def direct_in(addresses: str) -> list[str]:
+    """Those of the comma-separated addresses that lead through no meeting point."""
+    return [address for address in addresses.split(",") if address and not meeting_point_of(address)]
+
+
 def described(addresses: str) -> str:
     """Comma-separated addresses for a person, who has typed a meeting point as HOST:PORT."""
     return ",".join(

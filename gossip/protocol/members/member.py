@@ -6,8 +6,12 @@ import math
 from dataclasses import dataclass, field
 
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
+from gossip.protocol.interface.routes import direct_in
 
 TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
+# A member with at most so many links depends on each. Not 1: two neighbours may close theirs at the same time, or its
+# other link may lead to a flatmate that has no other either.
+LINKS_FEW = 2
 
 
 @dataclass(slots=True)
@@ -100,6 +104,14 @@ class ToldScores:
 def is_trained(member: Member) -> bool:
     """Is it alive, with a trained model? Only such members exchange, and give their state to newcomers."""
     return member.state <= State.SUSPECT and member.status.phase in TRAINED
+
+
+def is_leaf(address: str, status: Status) -> bool:
+    """Is it a member that cannot be dialed, and is linked to only one or two of several others?
+
+    All that it hears of the swarm, and the swarm of it, passes over those links. Routers with random ports cause this.
+    """
+    return status.links <= LINKS_FEW and status.links < status.members - 1 and not direct_in(address)
 
 
 def is_stepping(member: Member) -> bool:

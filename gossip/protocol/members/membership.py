@@ -3,6 +3,9 @@
 Holds the member table. Probes go over open links only; callers pass in the linked peers. What a peer says of itself
 over its own link is taken as it is. What it says of other members is a hint: a reported death is only a suspicion here,
 which our own probe confirms, or which the suspect refutes by raising its incarnation (its own version number).
+
+SWIM counts on news arriving by several ways, and a leaf (member.py) has only one. So it gets time to dial again when
+its link breaks, and it asks its neighbours about each suspect, whose refutation it may have missed.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import math
 import random
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, replace
+from itertools import islice
 from typing import Any
 
 from gossip.protocol.interface.events import Effect, Emit, Send
@@ -27,7 +31,7 @@ from gossip.protocol.interface.messages import (
     Status,
     Update,
 )
-from gossip.protocol.members.member import Member, is_trained
+from gossip.protocol.members.member import Member, is_leaf, is_trained
 from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, forgettable
 from gossip.protocol.members.probes import PROBE_TIMEOUT_S, PROBES_MAX, Asker, Probe, Probes
 
@@ -41,6 +45,7 @@ INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 # after 1.2 s at the earliest, which leaves 1.4 s to refute. Of 1,000 such pauses none ended in a false death; with 2.0
 # here two did.
 SUSPICION_S = 2.2
+REDIAL_S = 3.0  # from the loss of our link to a leaf until it is suspected
 LATE_S = 0.3  # a tick later than this means that this process was stopped: peers get that much longer to answer
 # Last resort for a member that dies while nobody is linked to it: it is suspected after this long without a new status.
 # One arrives about every members/6 s, with a long tail (64 nodes: 10 s, 44 at worst).
@@ -76,6 +81,7 @@ class Membership:
         self._has_left = False
         self._probes = Probes()
         self._contact_at: dict[bytes, float] = {}  # linked peer -> when it last sent something, or was probed
+        self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
         self._next_probe_at = 0.0
         self._has_new_suspicion = False  # a new suspicion is to be told at the next tick
         self._refute_again_at = -math.inf
@@ -168,7 +174,7 @@ class Membership:
             if self._answer_due_at(member) + self._suspicion_s() <= now:
                 effects += self._change(member, State.DEAD, now, "no answer, and no other member has heard from it")
         if now >= self._next_probe_at:
-            effects += self._suspect_the_silent(now)
+            effects += self._suspect_the_silent(now) + self._suspect_lost_leaves(now) + self._ask_about_suspects(linked)
             # Jitter, because four nodes that probe at the same instant see no more than one does.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
@@ -181,6 +187,7 @@ class Membership:
     def on_heard(self, peer: bytes, now: float) -> list[Effect]:
         """A message or payload came from `peer`: stop suspecting it."""
         self._contact_at[peer] = now
+        self._redialing.pop(peer, None)
         return self._on_contact(peer, now) if peer in self.members.suspects else []
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
@@ -197,6 +204,9 @@ class Membership:
         """The connection ended unannounced, the earliest sign of a crash: suspect `peer`, and let others probe it."""
         member = self.members.get(peer)
         if member is None or member.state != State.ALIVE:
+            return []
+        if is_leaf(member.address, member.status):
+            self._redialing[peer] = now + REDIAL_S, f"link lost: {reason}"
             return []
         return self._suspect(member, now, f"link lost: {reason}")
 
@@ -247,6 +257,7 @@ class Membership:
                 effects += self._learn(update, now, first_hand=update.key == peer)
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
+        effects += self._correct_leaf(peer, updates)
         said_goodbye = any(update.key == peer and update.state == State.LEFT for update in updates)
         return effects if said_goodbye else effects + self._on_contact(peer, now)
 
@@ -387,6 +398,33 @@ class Membership:
         for member in silent:
             member.heard_at = now  # one suspicion per silence
         return [e for m in silent for e in self._suspect(m, now, f"nothing new of it for {patience_s:.0f} s")]
+
+    # -- Leaves --------------------------------------------------------------------------------------
+
+    def _suspect_lost_leaves(self, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        for peer, (due_at, why) in list(self._redialing.items()):
+            if now >= due_at:
+                del self._redialing[peer]
+                if peer in self.members and self.members[peer].state == State.ALIVE:
+                    effects += self._suspect(self.members[peer], now, why)
+        return effects
+
+    def _ask_about_suspects(self, linked: Iterable[bytes]) -> list[Effect]:
+        """As a leaf, name our oldest suspects to our neighbours, which correct us."""
+        if not self.members.suspects or not is_leaf(self.address, self._status):
+            return []
+        suspects = tuple(member.update() for member in islice(self.members.suspects.values(), UPDATES_MAX))
+        return [Send(peer, News(suspects)) for peer in linked]
+
+    def _correct_leaf(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
+        """Tell a leaf of the refutations that it has missed."""
+        sender = self.members.get(peer)
+        if sender is None or not is_leaf(sender.address, sender.status):
+            return []
+        doubted = ((self.members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
+        newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
+        return [Send(peer, News(newer[:UPDATES_MAX]))] if newer else []
 
     # -- Probing -------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -90,7 +90,15 @@ class _DonorRecord:
 class Joiner:
     """Collects the fragments of the swarm's state; `is_done` once they are compared and trusted."""
 
-    def __init__(self, fragments: int, membership: Membership, rng: random.Random) -> None:
+    def __init__(
+        self,
+        fragments: int,
+        membership: Membership,
+        rng: random.Random,
+        is_out_of_reach: Callable[[bytes], bool] = lambda peer: False,
+    ) -> None:
+        """is_out_of_reach: is there no way to a link with this member? It is then not waited for as a second donor."""
+        self._is_out_of_reach = is_out_of_reach
         self._membership = membership
         self._rng = rng
         self._audited = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
@@ -340,7 +348,8 @@ class Joiner:
             return self._ask(now, linked)
         self._complete_since = min(self._complete_since, now)
         short = [index for index in self._audited if len(self._copies[index]) < COPIES]
-        others = filter(self._may_give, self._membership.members if short else ())
+        known = self._membership.members if short else ()
+        others = (peer for peer in known if self._may_give(peer) and not self._is_out_of_reach(peer))
         can_come = any(peer not in self._copies[index] for peer in others for index in short)
         if can_come and now < self._complete_since + AUDIT_PATIENCE_S:
             return self._ask(now, linked)
