@@ -271,6 +271,19 @@ class Simulation:
 
     # -- Joins, crashes and partitions ---------------------------------------------------------------
 
+    def put_behind(self, name: str, router: Router) -> None:
+        """Put a node behind a router of its own, before it starts. Nodes are named n0, n1 and so on."""
+        self.swarm.network.routers.put(self.swarm.key_of(name), router)
+        self._unreachable[name] = None
+
+    def kill(self, name: str) -> None:
+        """Crash a living node."""
+        self.swarm.kill(name)
+        self._living -= 1
+        ledger = self.swarm.nodes[name].ledger
+        self.stories[name].figures |= {f"bytes_{way}": ledger.total_bytes(way) for way in ("sent", "received")}
+        self._record(name, "killed", {"key": self.swarm.key_of(name).hex()[:8]})
+
     def _join(self, is_bad: bool = False) -> None:
         """Add a node that joins through up to three others; if all have ended, it founds a swarm of its own."""
         seeds = [node.name for node in self.swarm.alive() if node.name not in self._unreachable]
@@ -288,8 +301,7 @@ class Simulation:
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
         if (router := conditions.router(rng)) != Router.NONE and len(self.stories) > 1:
-            self.swarm.network.routers.put(key, router)
-            self._unreachable[name] = None
+            self.put_behind(name, router)
         pace = self._paces[name] = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4))
         self._join_partition(name)
@@ -338,11 +350,7 @@ class Simulation:
         alive = self.swarm.alive()
         if len(alive) > 2:
             victim = self._rng.choice(alive).name
-            self.swarm.kill(victim)
-            self._living -= 1
-            ledger = self.swarm.nodes[victim].ledger
-            self.stories[victim].figures |= {f"bytes_{way}": ledger.total_bytes(way) for way in ("sent", "received")}
-            self._record(victim, "killed", {"key": self.swarm.key_of(victim).hex()[:8]})
+            self.kill(victim)
             act: Callable[[], None] = partial(self._restart, victim) if self._rng.random() < 0.5 else self._join
             self.swarm.world.after(self._rng.uniform(*RETURN_S), act)
         self._schedule_death()

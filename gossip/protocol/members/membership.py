@@ -4,8 +4,9 @@ Holds the member table. Probes go over open links only; callers pass in the link
 over its own link is taken as it is. What it says of other members is a hint: a reported death is only a suspicion here,
 which our own probe confirms, or which the suspect refutes by raising its incarnation (its own version number).
 
-SWIM counts on news arriving by several ways, and a leaf (member.py) has only one. So it gets time to dial again when
-its link breaks, and it asks its neighbours about each suspect, whose refutation it may have missed.
+Behind routers, a refutation may not reach everybody in time: a leaf (member.py) hears of the swarm by one way only, and
+each newcomer's withdrawn address is one more change to tell. So there a node names its suspects to a few neighbours,
+which correct it, and a leaf gets time to dial again when its link breaks.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from gossip.protocol.interface.messages import (
     Status,
     Update,
 )
-from gossip.protocol.members.member import Member, is_leaf, is_trained
+from gossip.protocol.members.member import LINKS_FEW, Member, is_leaf, is_trained
 from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, forgettable
 from gossip.protocol.members.probes import PROBE_TIMEOUT_S, PROBES_MAX, Asker, Probe, Probes
 
@@ -77,6 +78,7 @@ class Membership:
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
         self.cut_off_from = 0  # members that we have lost with our last link; see protocol/isolation.py
+        self.has_routers = False  # members of this swarm need introductions
         self._rng = rng
         self._has_left = False
         self._probes = Probes()
@@ -174,7 +176,9 @@ class Membership:
             if self._answer_due_at(member) + self._suspicion_s() <= now:
                 effects += self._change(member, State.DEAD, now, "no answer, and no other member has heard from it")
         if now >= self._next_probe_at:
-            effects += self._suspect_the_silent(now) + self._suspect_lost_leaves(now) + self._ask_about_suspects(linked)
+            effects += (
+                self._suspect_the_silent(now) + self._suspect_lost_leaves(now) + self._ask_about_suspects(now, linked)
+            )
             # Jitter, because four nodes that probe at the same instant see no more than one does.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
@@ -257,7 +261,7 @@ class Membership:
                 effects += self._learn(update, now, first_hand=update.key == peer)
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
-        effects += self._correct_leaf(peer, updates)
+        effects += self._correct(peer, updates)
         said_goodbye = any(update.key == peer and update.state == State.LEFT for update in updates)
         return effects if said_goodbye else effects + self._on_contact(peer, now)
 
@@ -399,7 +403,7 @@ class Membership:
             member.heard_at = now  # one suspicion per silence
         return [e for m in silent for e in self._suspect(m, now, f"nothing new of it for {patience_s:.0f} s")]
 
-    # -- Leaves --------------------------------------------------------------------------------------
+    # -- Behind routers ------------------------------------------------------------------------------
 
     def _suspect_lost_leaves(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
@@ -410,17 +414,21 @@ class Membership:
                     effects += self._suspect(self.members[peer], now, why)
         return effects
 
-    def _ask_about_suspects(self, linked: Iterable[bytes]) -> list[Effect]:
-        """As a leaf, name our oldest suspects to our neighbours, which correct us."""
-        if not self.members.suspects or not is_leaf(self.address, self._status):
+    def _ask_about_suspects(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+        """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
+        if not self.has_routers:
             return []
-        suspects = tuple(member.update() for member in islice(self.members.suspects.values(), UPDATES_MAX))
-        return [Send(peer, News(suspects)) for peer in linked]
+        old = (member for member in self.members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
+        suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
+        if not suspects:
+            return []
+        able = [peer for peer in linked if self.is_alive(peer)]
+        able = [peer for peer in able if self.members[peer].status.links > LINKS_FEW] or able
+        return [Send(peer, News(suspects)) for peer in self._rng.sample(able, min(INDIRECT_PROBES, len(able)))]
 
-    def _correct_leaf(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
-        """Tell a leaf of the refutations that it has missed."""
-        sender = self.members.get(peer)
-        if sender is None or not is_leaf(sender.address, sender.status):
+    def _correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
+        """Tell `peer` of the refutations that it has missed."""
+        if not self.has_routers:
             return []
         doubted = ((self.members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
         newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)

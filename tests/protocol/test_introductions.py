@@ -1,0 +1,125 @@
+"""Who is introduced to whom, and which introductions are followed."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from gossip.protocol.connections import introductions as intro
+from gossip.protocol.connections.links import Links
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.routes import Route, through
+from gossip.protocol.interface.wire_events import LinkUp
+from gossip.protocol.members.membership import Membership
+
+ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
+POINT = through("point:7701")
+
+
+def node(address: str = "") -> Links:
+    return Links(Membership(ME, address, random.Random(1)), random.Random(2))
+
+
+def learn(links: Links, peer: bytes, address: str = "") -> None:
+    links._membership.on_updates(peer, [msg.Update(peer, address, 0, msg.State.ALIVE, msg.Status(links=8))], 0.0)
+
+
+def link(links: Links, peer: bytes, seen: str, features: int = msg.FEATURES) -> None:
+    learn(links, peer)
+    links.on_link_up(LinkUp(peer, False, "", msg.Greeting(features), Route.PUNCHED, seen), 0.0)
+
+
+def acts(effects: list[ev.Effect]) -> list[ev.Effect]:
+    return [effect for effect in effects if not isinstance(effect, ev.Emit)]
+
+
+def test_both_ends_are_told_where_the_other_is_seen() -> None:
+    """The roles are the same whoever asks, so two requests that cross open one link."""
+    links = node()
+    link(links, A, "192.0.2.1:5")
+    link(links, B, "192.0.2.2:6")
+    told = {ev.Send(A, msg.Introduction(B, "192.0.2.2:6", True)), ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False))}
+    assert set(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == told
+    assert set(links.on_introduction(B, msg.IntroductionRequest(A), 1.0)) == told
+    answers = [links.on_introduction(A, msg.IntroductionRequest(B), 2.0) for _ in range(intro.FOR_ONE_MAX)]
+    assert answers[-1] == [ev.Send(A, msg.Neighbours())] and len(answers[-2]) == 2
+
+
+def test_a_client_is_introduced_and_dials() -> None:
+    """It is no member and accepts no links, but an audit must reach a member at home."""
+    links = node()
+    link(links, A, "192.0.2.1:5")
+    links.on_link_up(LinkUp(C, False, "", seen="192.0.2.3:7"), 0.0)
+    assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", True)) in links.on_introduction(
+        C, msg.IntroductionRequest(A), 0
+    )
+    assert not links.on_introduction(C, msg.Introduction(B, "192.0.2.2:6", True), 0.0), "only members are followed"
+
+
+@pytest.mark.parametrize(
+    ("seen", "features"),
+    [("", msg.FEATURES), ("[2001:db8::1]:6", msg.FEATURES), ("192.168.1.2:6", msg.FEATURES), ("192.0.2.2:6", 3)],
+    ids=["relayed", "other IP version", "in our home", "older version"],
+)
+def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) -> None:
+    """The asker gets the list instead, and the other end hears nothing."""
+    links = node()
+    link(links, A, "192.0.2.1:5")
+    link(links, B, seen, features)
+    assert links.on_introduction(A, msg.IntroductionRequest(B), 1.0) == [ev.Send(A, msg.Neighbours())]
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["127.0.0.1:22", "169.254.1.1:80", "[::ffff:127.0.0.1]:22", "224.0.0.1:1", "[ff02::1]:1", "0.0.0.0:1", "host:1",
+     "192.0.2.2:0", "192.0.2.2", "[2001:db8::1%eth0]:1", "192.0.2.2%a;b:1"],
+)  # fmt: skip
+def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None:
+    """Only a numeric address of another machine may reach the transport."""
+    links = node("192.168.1.10:7700")
+    link(links, C, "192.0.2.3:7")
+    (note,) = links.on_introduction(C, msg.Introduction(A, address, True), 0.0)
+    assert isinstance(note, ev.Emit) and note.fields["code"] == "CANNOT_DIAL"
+
+
+@pytest.mark.parametrize(("introducers", "limit"), [(1, intro.FROM_ONE_MAX), (5, intro.FOLLOWED_MAX)])
+def test_only_so_many_introductions_are_followed(introducers: int, limit: int) -> None:
+    """Each makes us connect to an address that another member has chosen."""
+    links, punches = node(), 0
+    for number in range(introducers):
+        link(links, bytes([number]) * 32, f"192.0.2.{number + 1}:7")
+    for number in range(200):
+        links.introductions.on_tick(now := number / 4)
+        message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", True)
+        punches += len(acts(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
+        assert links.introductions.under_way <= intro.PUNCHES_MAX
+    assert punches == limit
+
+
+def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
+    """It may have to relay, which a member's introduction never does. The pair is not introduced again at once."""
+    links = node()
+    link(links, C, "192.0.2.3:7")
+    learn(links, A, POINT)
+    assert links.seek([A], 0.0) == [ev.Send(C, msg.NeighboursRequest())]
+    links.on_introduction(C, msg.Neighbours((A,)), 0.1)
+    assert links.seek([A], 0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
+    assert acts(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", True), 0.2)) == [
+        ev.Punch(A, "192.0.2.1:5", True)
+    ]
+    links.on_link_refused(A, "192.0.2.1:5", "UNREACHABLE", "", 0.5)
+    assert links.seek([A], 0.5) == [ev.Dial(A, POINT)]
+
+
+@pytest.mark.parametrize("route", [Route.PUNCHED, Route.RELAYED])
+def test_only_the_listening_address_is_tested_and_only_a_dial_proves_it(route: Route) -> None:
+    """The address through the meeting point stays, and so there is nothing to advise."""
+    links = node(f"home:7700,{POINT}")
+    learn(links, A)
+    links.on_link_up(LinkUp(A, False, "", route=route), 0.0)
+    for now in (5.0, 10.0):
+        assert links.reachability.on_tick(now) == [ev.Send(A, msg.DialBackRequest("home:7700"))]
+        notes = links.reachability.on_message(A, msg.DialBack("home:7700", "UNREACHABLE"), now)
+    assert links._membership.address == POINT and [note.fields["advice"] for note in notes] == [""]  # type: ignore[union-attr]
