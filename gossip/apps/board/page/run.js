@@ -191,7 +191,7 @@ function swarm(nodes) {
       drawn.add(key);
       const [[x1, y1], [x2, y2]] = [at.get(node.name), at.get(peer)];
       const flow = node.sent_per_s ? node.sent_per_s / Math.max(1, node.links.length) / 1e5 : (node.sent_to[peer] || 0) / Math.max(1, total) * 6;
-      const line = make("line", {x1, y1, x2, y2, "stroke-width": Math.min(6, 0.7 + flow), opacity: node.links.includes(peer) ? 0.75 : 0.35, class: node.sent_per_s && !isCrowded ? "flow" : ""});
+      const line = make("line", {x1, y1, x2, y2, "stroke-width": Math.min(6, (node.relayed.includes(peer) ? 2 : 0.7) + flow), opacity: node.links.includes(peer) ? 0.75 : 0.35, class: node.sent_per_s && !isCrowded ? "flow" : ""});
       line.classList.toggle("relayed", node.relayed.includes(peer));
       if (node.links.includes(peer)) line.append(make("title", {}, `${node.name} and ${peer}: ${node.relayed.includes(peer) ? "relayed" : "direct"}`));
       picture.append(line);
