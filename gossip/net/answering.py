@@ -56,6 +56,10 @@ class Answer(Acceptor):
     def has_hello(self) -> bool:
         return bool(self._by_routing_id)
 
+    def prolong(self, now: float) -> None:
+        """Go on punching for another PUNCH_S."""
+        self._end = max(self._end, now + PUNCH_S)
+
     def is_over(self, now: float) -> bool:
         return self._has_ended or (now >= self._end and not self.is_up(self.peer))
 

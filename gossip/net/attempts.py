@@ -83,11 +83,6 @@ class Attempts:
         self.way = way
         way.connect(self.socket)
 
-    def stop(self) -> None:
-        """End a punch, and leave the socket unconnected."""
-        with contextlib.suppress(zmq.ZMQError):
-            self._reopen(self.way)
-
     def on_event(self, event: int, fd: int) -> tcp.Connection | None:
         """Take note of an event of the monitor. Returns the connection if it has just been made."""
         self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)

@@ -197,10 +197,6 @@ class DialedLink:
         """When the current IP address is given up, unless it has got further by then."""
         return min(self._welcome_by, self._connect_by) if self._stage == "UNREACHABLE" else self._welcome_by
 
-    def stop_punching(self) -> None:
-        """Leave the pair of ports to a punch in the other direction. The dial still fails only at its deadline."""
-        self._attempts.stop()
-
     def send(self, frames: Sequence[bytes]) -> bool:
         return queue(self.socket, frames)
 

@@ -46,7 +46,9 @@ class Incoming:
         """Connect by `way`, and accept `peer` there, unless it is refused. host: its IP address, for flood control."""
         if self.admission.refuses(peer, now):
             return []
-        self.stop_punching(way.number)  # a pair of ports has one connection
+        if same := next(self._punches(way.number), None):
+            same.prolong(now)
+            return []
         if len(self._answers) < ANSWERS_MAX and self._intake.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
                 answer = Answer(
@@ -60,12 +62,6 @@ class Incoming:
     def is_punching(self, number: str) -> bool:
         """Is a punch from IP:PORT being answered, and not yet a link?"""
         return any(self._punches(number))
-
-    def stop_punching(self, number: str) -> None:
-        """Stop answering the punches from IP:PORT that have no connection yet."""
-        for answer in list(self._punches(number)):
-            if not answer.is_connected:
-                self._drop(answer, 0)
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
         """False: `peer` has no link here, or its queue is full."""

@@ -2,6 +2,10 @@
 
 A peer may be dialed and punched at the same time. The first of the two that comes up ends the other, unless that is
 connected already: the peer then keeps the newer.
+
+Two nodes have one pair of ports for all their punches, so the first punch keeps it, and a later one in the other
+direction only waits. To start again in the other role was tried: a SYN with a new sequence number leaves both ends in
+SYN-RECEIVED, and Linux routers then let no later punch between these ports through.
 """
 
 from __future__ import annotations
@@ -195,6 +199,8 @@ class Outgoing:
         self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
     ) -> list[WireEvent]:
         """way: None for a plain dial of `address`."""
+        if way is not None and self._incoming.is_punching(way.number):
+            way = way._replace(is_idle=True)
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
@@ -218,7 +224,6 @@ class Outgoing:
             refusal = LinkRefused(peer, address, "CANNOT_DIAL", str(error))
             return [] if self.calls.goes_on(refusal, now) else [refusal]
         self.links.append(link)
-        self._settle_crossed_punches()
         return []
 
     def _try(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
@@ -232,9 +237,10 @@ class Outgoing:
         return []
 
     def _accept(self, accept: Accept, now: float) -> list[WireEvent]:
-        dropped = self._incoming.answer(accept.peer, accept.way, accept.host, now)
-        self._settle_crossed_punches()
-        return dropped
+        ours = (link for link in self.links if not link.is_up and not link.way.is_idle)
+        if any(link.way.punches(accept.way.number) for link in ours):
+            return []
+        return self._incoming.answer(accept.peer, accept.way, accept.host, now)
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
         """Raises NetworkError."""
@@ -244,15 +250,6 @@ class Outgoing:
             raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
         if len(self.links) + self.calls.count(is_trial=False) >= LINKS_DIALED_MAX:
             raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
-
-    def _settle_crossed_punches(self) -> None:
-        """Two nodes that punch each other at once have one pair of ports for both links. The lower key dials."""
-        for link in self.links:
-            if link.is_punching and self._incoming.is_punching(link.way.number):
-                if self._keys.public < link.peer:
-                    self._incoming.stop_punching(link.way.number)
-                else:
-                    link.stop_punching()
 
     def _drop(self, link: DialedLink, linger_s: float, now: float) -> None:
         self.links.remove(link)

@@ -30,6 +30,7 @@ class Way(NamedTuple):
     number: str  # IP:PORT of the peer, or of the relay
     source_port: int = 0  # 0: any
     opening: bytes = b""  # tells a relay which link this is
+    is_idle: bool = False  # it never connects: a punch in the other direction has its pair of ports
 
     def punches(self, number: str) -> bool:
         return self.route is Route.PUNCHED and self.number == number
@@ -44,7 +45,8 @@ class Way(NamedTuple):
 
     def connect(self, socket: zmq.Socket) -> None:
         """Raises ZMQError if libzmq cannot dial the number."""
-        socket.connect(endpoint(self.number, self.source_port))
+        if not self.is_idle:
+            socket.connect(endpoint(self.number, self.source_port))
 
     def on_connected(self, connection: tcp.Connection | None) -> None:
         """Send the opening, if there is one.

@@ -165,19 +165,18 @@ def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNod
     poll_until(lambda: restarted.all(FramesReceived), restarted, b)
 
 
-@pytest.mark.parametrize("dials_first", [True, False])
-def test_two_nodes_that_punch_each_other_at_once_get_one_link(
-    make_node: MakeNode, crossing: Crossing, dials_first: bool
+def test_of_two_punches_in_opposite_directions_the_first_gives_the_link(
+    make_node: MakeNode, crossing: Crossing
 ) -> None:
-    """Both links would need the same pair of ports, and two dialers cannot shake hands."""
-    low, high = sorted((make_node(), make_node()), key=lambda node: node.key)
-    for dials in (dials_first, not dials_first):
-        low.punch(high.key, crossing.addresses[0], dials)
-        high.punch(low.key, crossing.addresses[1], dials)
-    poll_for(0.1, low, high)
+    """Both would need the same pair of ports, and two dialers cannot shake hands."""
+    a, b = make_node(), make_node()
+    begin_punch(a, b, crossing)
+    a.punch(b.key, crossing.addresses[0], dials=False)
+    b.punch(a.key, crossing.addresses[1], dials=True)
+    assert not a._incoming._answers and b._outgoing.links[0].way.is_idle
     crossing.open()
-    poll_until(lambda: low.is_up(high.key) and high.is_up(low.key) and not high._outgoing.links, low, high)
-    assert [event.dialed for event in low.said + high.said] == [True, False]
+    poll_until(lambda: a.is_up(b.key) and b.is_up(a.key) and not b._outgoing.links, a, b)
+    assert [event.dialed for event in a.said + b.said] == [True, False]
 
 
 def test_a_punch_runs_beside_a_dial_and_ends_it(make_node: MakeNode, crossing: Crossing) -> None:
