@@ -128,7 +128,7 @@ def join_swarm(
                 return welcome
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
     advice = "" if any(seed.is_final for seed in seeds.values()) else advice_for(each for each, _ in ticket.seeds)
-    told = "; ".join(dict.fromkeys(reasons))
+    told = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
     raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
 
 

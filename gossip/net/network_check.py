@@ -68,7 +68,8 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
             say(Finding("members", UNKNOWN, "no ticket: nobody to dial", "gossip doctor --join TICKET"))
         else:
             say(_expiry(ticket))
-            _check_members(transport, ticket, can_listen, checkup)
+            points += [] if NONE in meet else meeting_points_in(",".join(address for address, _ in ticket.seeds))
+            _check_members(transport, ticket, can_listen, points, checkup)
     finally:
         transport.close()
     return checkup
@@ -110,7 +111,10 @@ def _expiry(ticket: Ticket) -> Finding:
     return Finding("ticket", OK, f"lets others in for another {left_s / 3600:.1f} h, by this machine's clock")
 
 
-def _check_members(transport: ZmqTransport, ticket: Ticket, can_listen: bool, checkup: Checkup) -> None:
+def _check_members(
+    transport: ZmqTransport, ticket: Ticket, can_listen: bool, points: Sequence[str], checkup: Checkup
+) -> None:
+    """points: the meeting points at which a node of this machine would wait."""
     say = checkup.findings.append
     transport.use_permit(ticket.permit)
     greeted = [key for addresses, key in ticket.seeds if _is_let_in(transport, key, addresses, say)]
@@ -137,7 +141,16 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, can_listen: bool, ch
         )
     )
     if can_listen:
-        say(talk.dial_back(transport.address))
+        say(_excused(talk.dial_back(transport.address), points))
+
+
+def _excused(dial_back: Finding, points: Sequence[str]) -> Finding:
+    """A node that can wait at a meeting point need not be dialed directly."""
+    if dial_back.verdict == WARN:
+        for point in dict.fromkeys(points):
+            if _meeting_point(point).verdict == OK:
+                return Finding(dial_back.name, OK, f"not directly, but through the meeting point {point}")
+    return dial_back
 
 
 def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, say: Callable[[Finding], None]) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from processes import GossipProcess, Start, WriteSpec
 
+from gossip.net.meeting.server import MeetingPoint
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 
@@ -44,6 +45,21 @@ def test_a_way_that_works_both_ways(start: Start, start_node: Start, write_spec:
     found = findings(start("doctor", "--join", foreign, *HERE, "--json"), 1)
     assert found[f"dial {address}"]["verdict"] == "ok"
     assert found[f"hello {address}"]["found"].startswith("BAD_TICKET")
+
+
+@pytest.mark.slow
+def test_a_way_through_a_meeting_point(
+    start: Start, start_node: Start, write_spec: WriteSpec, closed_port: int
+) -> None:
+    """Nobody can dial either end, and that is no reason for a warning."""
+    hidden = ("--advertise", f"127.0.0.1:{closed_port}")
+    with MeetingPoint(0, host="127.0.0.1") as server:
+        point = f"127.0.0.1:{server.port}"
+        ticket = start_node(write_spec(), *hidden, "--meet", point).ticket()
+        found = findings(start("doctor", "--join", ticket, *HERE, *hidden, "--meet", point, "--json"), 0)
+    for name in (f"meet {point}", f"hello meeting point {point}", "round trip", "dial back"):
+        assert found[name]["verdict"] == "ok", found[name]
+    assert f"dial 127.0.0.1:{closed_port}" not in found
 
 
 @pytest.mark.slow
