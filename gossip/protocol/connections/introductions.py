@@ -116,9 +116,9 @@ class Introductions:
     def is_under_way(self, peer: bytes) -> bool:
         return peer in self._attempts
 
-    def has_failed(self, peer: bytes) -> bool:
-        """Has our last attempt to reach `peer` ended without a link?"""
-        return peer in self._failed
+    def is_hopeless(self, peer: bytes) -> bool:
+        """Has our last attempt to reach `peer` failed, or a whole round of attempts to reach others?"""
+        return peer in self._failed or self._failures_in_a_row >= ATTEMPTS_MAX
 
     def is_punching(self, peer: bytes, address: str) -> bool:
         return peer in self._attempts and self._attempts[peer].address == address

@@ -105,10 +105,11 @@ class Links:
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
     def is_out_of_reach(self, peer: bytes) -> bool:
-        """Has a punch to this member failed, with no address and no meeting point left to try?"""
-        if not self.introductions.has_failed(peer) or not self._needs_introduction(peer):
+        """Is neither a punch nor a dial to this member likely to work, and has it no meeting point left to try?"""
+        if not self.introductions.is_hopeless(peer) or not self._needs_introduction(peer):
             return False
-        return self._failed.get(peer, set()).issuperset(filter(None, self._membership.members[peer].address.split(",")))
+        untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
+        return not any(map(meeting_point_of, untried))
 
     def next_deadline(self) -> float:
         return self._next_check_at
