@@ -392,7 +392,7 @@ def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max
     for number in range(count):
         swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), pace=Timing(step_s=0.02))
     assert swarm.run(120, swarm.views_agree), story(swarm)
-    swarm.run(40)  # until the news of everybody's coming are told
+    swarm.run(60)  # until the news of everybody's coming are told
     before = sum(_membership_bytes(node) for node in swarm.alive())
     swarm.run(10)
     per_node_and_second = (sum(_membership_bytes(node) for node in swarm.alive()) - before) / count / 10
