@@ -40,6 +40,18 @@ def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands
     assert "relayed" in said(status)
 
 
+def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet, gossip: Commands) -> None:
+    """The third joins with the ticket of the second, who has passed no option."""
+    point, address = gossip.meet(net.public_host())
+    first = gossip.found(net.home("masquerade").machines[0], "--meet", address)
+    second = gossip.join(net.home("rst").machines[0], first.ticket(), "second")
+    assert_trains_soon(second, first)
+    third = gossip.join(net.home("double").machines[0], second.ticket(), "third")
+    assert_trains_soon(third, second)
+    point.close()
+    assert_go_on_without(first, (third, second))
+
+
 def test_status_and_an_owners_command_from_another_home(net: Internet, gossip: Commands) -> None:
     """The owner has the first node's run folder there."""
     _, address = gossip.meet(net.public_host())
