@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from gossip.errors import NetworkError
 from gossip.net import tcp
-from gossip.net.meeting.client import (
+from gossip.net.meeting_session import (
     CALL_TIMEOUT_S,
     CallFailed,
     Introduced,

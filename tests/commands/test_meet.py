@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 from gossip.cli import cli
 from gossip.commands import meet
-from gossip.net.meeting.client import MeetingSession, Registered
+from gossip.net.meeting_session import MeetingSession, Registered
 from gossip.net.security import KeyPair
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

@@ -10,11 +10,11 @@ from crossing import Crossing
 from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
 
 from gossip.net import answering, calls, dialing
+from gossip.net import meeting_session as client
 from gossip.net.join import join_swarm
-from gossip.net.meeting import client
-from gossip.net.meeting.client import Introduced
 from gossip.net.meeting.limits import Limits
 from gossip.net.meeting.server import MeetingPoint
+from gossip.net.meeting_session import Introduced
 from gossip.net.ways import Way
 from gossip.protocol.interface.routes import Route, through
 from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp

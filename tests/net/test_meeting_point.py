@@ -16,12 +16,13 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from gossip.errors import NetworkError
-from gossip.net.meeting import client, frames, server
-from gossip.net.meeting.client import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
+from gossip.net import meeting_session as client
+from gossip.net.meeting import frames, server
 from gossip.net.meeting.limits import DEFAULTS, Rate
 from gossip.net.meeting.opening import relay_opening
 from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
+from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
 from gossip.net.security import KeyPair
 from gossip.net.sockets import close_monitored, open_monitored
 from gossip.net.tcp import shared
