@@ -36,7 +36,10 @@ class Routers:
         self._connections = 0
 
     def put(self, key: bytes, router: Router, home: str = "") -> None:
-        """Put a host behind a router. Hosts of the same `home` share it; by default a host has its own."""
+        """Put a host behind a router. Hosts of the same `home` share it; by default a host has its own.
+
+        Router.NONE in a shared home stands for a host to which the router forwards a port.
+        """
         self._homes[key] = _Home(home or key, router)
 
     def of(self, key: bytes) -> Router:

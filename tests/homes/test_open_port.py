@@ -19,7 +19,10 @@ def test_two_homes_train_after_two_commands(net: Internet, gossip: Commands, pro
     assert routes(joiner, first) == {"dialed"}
     assert len(ours.mapped_ports()) == 1 and theirs.requests() == 0
     if protocol == "upnp":
-        wait_for_exchange(gossip.join(ours.machines[1], first.ticket(), "flatmate"), first)
+        flatmate = gossip.join(ours.machines[1], first.ticket(), "flatmate")
+        wait_for_exchange(flatmate, first)
+        wait_for_exchange(flatmate, joiner)
+        assert routes(flatmate, joiner) == {"punched"}
     first.interrupt()
     assert first.wait() == 0
     assert ours.mapped_ports() == []

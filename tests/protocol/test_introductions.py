@@ -47,6 +47,31 @@ def test_both_ends_are_told_where_the_other_is_seen() -> None:
     assert answers[-1] == [ev.Send(A, msg.Neighbours())] and len(answers[-2]) == 2
 
 
+@pytest.mark.parametrize("asker", [A, B])
+def test_a_flatmate_is_named_by_our_public_ip_and_its_source_port(asker: bytes) -> None:
+    """Neither our private address nor our meeting point leads to our router."""
+    links = node(f"192.168.1.10:7700,{POINT},[2001:db8::1]:7700,198.51.100.7:7700")
+    link(links, A, "192.0.2.1:5")
+    link(links, B, "192.168.1.11:6")
+    assert set(links.on_introduction(asker, msg.IntroductionRequest(B if asker == A else A), 1.0)) == {
+        ev.Send(A, msg.Introduction(B, "198.51.100.7:6", True)),
+        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False)),
+    }
+
+
+def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> None:
+    """Else a newcomer with a fast first donor would never compare it with a second one."""
+    links = node()
+    link(links, C, "192.0.2.3:7")
+    learn(links, A)
+    learn(links, B)
+    assert not links.is_out_of_reach(A, 0.0)
+    links.seek([A], 0.0)
+    assert not links.is_out_of_reach(A, 0.1)
+    links.on_introduction(C, msg.Neighbours((B,)), 0.2)
+    assert links.is_out_of_reach(A, 0.2) and not links.is_out_of_reach(B, 0.2)
+
+
 def test_a_client_is_introduced_and_dials() -> None:
     """It is no member and accepts no links, but an audit must reach a member at home."""
     links = node()

@@ -66,6 +66,35 @@ def test_flatmates_dial_their_private_addresses() -> None:
     assert not swarm.nodes["n1"].said("introduced")
 
 
+def with_flatmate(has_public_ip: bool) -> SimSwarm:
+    """n0 has an open port, n1 is in another home, and n2 joins from n0's. n0 may advertise only a host name."""
+    swarm = SimSwarm(1, SwarmSettings(every_steps=200))
+    swarm.network.routers.put(swarm.key_of("n0"), Router.NONE, "flat")
+    if has_public_ip:
+        swarm.addresses["n0"] = swarm.network.routers.listening_address(swarm.key_of("n0"), swarm.key_of("n1"))
+    swarm.add("n0")
+    join(swarm, KEEPS)
+    swarm.run(2)
+    join(swarm, KEEPS, "flat")
+    return swarm
+
+
+def test_a_flatmate_of_the_reachable_node_is_introduced_and_outlives_it() -> None:
+    """Its only neighbour sees it at a private address, which is of no use in another home."""
+    swarm = with_flatmate(has_public_ip=True)
+    assert swarm.run(6, lambda: all_train(swarm) and linked(swarm, "n1", "n2")), story(swarm)
+    swarm.kill("n0")
+    swarm.run(5)
+    assert swarm.views_agree() and not swarm.nodes["n2"].said("cut_off"), story(swarm)
+
+
+def test_a_second_donor_that_cannot_be_dialed_and_that_nobody_lists_is_not_waited_for() -> None:
+    """No punch is tried here, so none fails."""
+    swarm = with_flatmate(has_public_ip=False)
+    assert swarm.run(6, lambda: all_train(swarm)), story(swarm)
+    assert not swarm.nodes["n2"].said("introduced")
+
+
 def test_a_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     """Links are filled up and rotated by dials alone."""
     swarm = swarm_of(11, settings=SwarmSettings(every_steps=2_000))

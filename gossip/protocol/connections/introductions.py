@@ -3,6 +3,8 @@
 A node asks its neighbours whom they can introduce (`Neighbours`), and chooses among those, so the swarm's size does not
 matter. The introducer tells both ends the address from which it sees the other connect, and never one that it was told.
 Both then connect at once, which opens a way through most routers (TCP simultaneous open; Ford et al. 2005).
+An introducer with an open port sees its flatmates at private addresses. To outsiders it names its own public IP address
+with the flatmate's source port, which most routers keep.
 
 An introduction makes its receiver connect to an address at another member's word. So the receiver follows only a few,
 by introducer and in all, and refuses the addresses that dial-back refuses. Which links are wanted is links.py's matter.
@@ -43,6 +45,7 @@ PUNCHES_MAX = 8  # under way at once
 # Introductions within LIMIT_S: followed from one introducer, followed in all, and made for one asker. A newcomer gets
 # all its links, 16 at most, through its first neighbour.
 FROM_ONE_MAX, FOLLOWED_MAX, FOR_ONE_MAX, LIMIT_S = 24, 48, 24, 60.0
+PUBLIC_IPV4, PRIVATE_IPV4 = scope_of("192.0.2.1:1"), scope_of("192.168.0.1:1")
 
 IntroductionMessage = NeighboursRequest | Neighbours | IntroductionRequest | Introduction
 
@@ -130,6 +133,13 @@ class Introductions:
     def shares_our_router(self, peer: bytes) -> bool:
         """Does a neighbour see `peer` at our own IP address? Few routers let two such nodes punch."""
         return any(peer in neighbour.at_our_ip for neighbour in self._neighbours.values())
+
+    def is_unlisted(self, peer: bytes, now: float) -> bool:
+        """Have all neighbours been asked for their lists, and has none named `peer`, not even at our IP address?"""
+        asked = (each for key, each in self._neighbours.items() if self._membership.is_alive(key))
+        if any(each.ask_at == -math.inf or now < each.answer_due_at for each in asked):
+            return False
+        return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
 
     def may_reach(self, peer: bytes, now: float) -> bool:
         """Is an introduction to `peer` still to be expected? Not if one has failed, or no neighbour lists it."""
@@ -259,7 +269,19 @@ class Introductions:
         one, other = self._neighbours[asker], self._neighbours.get(wanted)
         if other is None or not self._membership.is_alive(wanted):
             return False
-        return one.ip != other.ip and one.scope == other.scope and not (one.listens_there and other.listens_there)
+        if one.ip == other.ip or (one.listens_there and other.listens_there):
+            return False
+        return bool(self._address_for(one, other) and self._address_for(other, one))
+
+    def _address_for(self, viewer: _Neighbour, target: _Neighbour) -> str:
+        """Where `viewer` should punch to reach `target`; "" if we cannot tell."""
+        if viewer.scope == target.scope or (viewer.scope, target.scope) == (PRIVATE_IPV4, PUBLIC_IPV4):
+            return target.seen
+        if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.listens_there:
+            return ""
+        own = [ip_of(each) for each in self._membership.address.split(",") if scope_of(each) == PUBLIC_IPV4]
+        ip = next((each for each in own if each is not None), None)
+        return "" if ip is None or ip == viewer.ip else f"{ip}:{target.seen.rpartition(':')[2]}"
 
     def _introduce(self, asker: bytes, wanted: bytes, now: float) -> list[Effect]:
         if self._made.count(now, asker) >= FOR_ONE_MAX:
@@ -274,8 +296,8 @@ class Introductions:
         is_client = asker not in self._membership.members
         dials = is_client or other.listens_there or (not one.listens_there and asker < wanted)
         return [
-            Send(wanted, Introduction(asker, one.seen, not dials)),
-            Send(asker, Introduction(wanted, other.seen, dials)),
+            Send(wanted, Introduction(asker, self._address_for(other, one), not dials)),
+            Send(asker, Introduction(wanted, self._address_for(one, other), dials)),
         ]
 
     # -- Following -----------------------------------------------------------------------------------

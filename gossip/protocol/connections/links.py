@@ -104,12 +104,14 @@ class Links:
         """How many of our links a meeting point relays."""
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
-    def is_out_of_reach(self, peer: bytes) -> bool:
+    def is_out_of_reach(self, peer: bytes, now: float) -> bool:
         """Is neither a punch nor a dial to this member likely to work, and has it no meeting point left to try?"""
-        if not self.introductions.is_hopeless(peer) or not self._needs_introduction(peer):
+        if not self._needs_introduction(peer):
             return False
         untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
-        return not any(map(meeting_point_of, untried))
+        if self.introductions.is_hopeless(peer):
+            return not any(map(meeting_point_of, untried))
+        return not any(untried) and self.introductions.is_unlisted(peer, now)
 
     def next_deadline(self) -> float:
         return self._next_check_at

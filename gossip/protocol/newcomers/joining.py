@@ -95,7 +95,7 @@ class Joiner:
         fragments: int,
         membership: Membership,
         rng: random.Random,
-        is_out_of_reach: Callable[[bytes], bool] = lambda peer: False,
+        is_out_of_reach: Callable[[bytes, float], bool] = lambda peer, now: False,
     ) -> None:
         """is_out_of_reach: is there no way to a link with this member? It is then not waited for as a second donor."""
         self._is_out_of_reach = is_out_of_reach
@@ -349,7 +349,7 @@ class Joiner:
         self._complete_since = min(self._complete_since, now)
         short = [index for index in self._audited if len(self._copies[index]) < COPIES]
         known = self._membership.members if short else ()
-        others = (peer for peer in known if self._may_give(peer) and not self._is_out_of_reach(peer))
+        others = (peer for peer in known if self._may_give(peer) and not self._is_out_of_reach(peer, now))
         can_come = any(peer not in self._copies[index] for peer in others for index in short)
         if can_come and now < self._complete_since + AUDIT_PATIENCE_S:
             return self._ask(now, linked)
