@@ -18,7 +18,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.joining import Joiner
+from gossip.protocol.newcomers.joining import ENDED_FIRST, Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import STOPPED, Commands
@@ -68,7 +68,7 @@ class Lifecycle:
         self.settling = FinalAveraging(membership, exchanges_for(settings.parameters, settings.last_bits))
         self.final_evaluation = FinalEvaluation(membership)
         self.alone = BeingAlone(settings, membership)
-        self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {})
+        self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
         self._settles_since = math.inf
         self.evaluation_budget = EvaluationBudget()
@@ -287,6 +287,8 @@ class Lifecycle:
 
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects = self.check_links(now)
+        if has_ended := self.isolation.has_run_ended(now):
+            self._progress.follow_others(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
@@ -299,6 +301,8 @@ class Lifecycle:
             effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
         hopeless = self.joiner.why_hopeless(self._progress, now, self._commands.is_stopped)
+        if has_ended and not self.has_state:
+            hopeless = ENDED_FIRST
         is_back = self._settings.resumed and not self.has_state
         if is_back and (hopeless or self.resuming.is_left_alone(bool(self._links.up), now)):
             return effects + self._keep_own_state(now)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 from test_swarm import all_train, story, swarm_of
 
+from gossip.protocol.ending.stopping import FOLLOWED
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.isolation import GRACE_S
+from gossip.protocol.isolation import FOLLOW_AFTER_S, GRACE_S
+from gossip.protocol.newcomers.joining import ENDED_FIRST
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
 CALM = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
@@ -103,6 +105,39 @@ def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
     swarm.kill("h5")
     assert swarm.run(30, lambda: not swarm.alive()), story(swarm)
     assert not alarms(swarm)
+
+
+def end_alone(swarm: SimSwarm, name: str) -> None:
+    """The run is over by this node's clock, while those of the others lag far behind."""
+    swarm.nodes[name].node.progress.samples_total = 1
+
+
+def test_members_whose_clocks_lag_end_with_their_last_neighbour() -> None:
+    """Each still believes that the others train, and would do the rest of the swarm's work alone."""
+    swarm = star(3)
+    end_alone(swarm, "hub")
+    assert swarm.run(20, lambda: not swarm.alive()), story(swarm)
+    assert not alarms(swarm) and FOLLOWED in swarm.nodes["h0"].said("leaving")[0]["why"]
+
+
+def test_a_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
+    """It knows of other members that hold a model, but can reach none."""
+    swarm = star(2)
+    swarm.nodes["hub"].node.pacing.bucket.is_in_debt = lambda *_, **__: True  # type: ignore[method-assign]
+    swarm.addresses["late"] = ""
+    late = swarm.add("late", ("hub",))
+    swarm.cut(("late",), ("h0", "h1"))
+    end_alone(swarm, "hub")
+    assert swarm.run(20, lambda: not late.alive), story(swarm)
+    assert late.said("leaving")[0]["why"] == ENDED_FIRST
+
+
+def test_a_single_guest_does_not_end_the_founders_run() -> None:
+    swarm = star(1)
+    end_alone(swarm, "h0")
+    assert swarm.run(15, lambda: not swarm.nodes["h0"].alive), story(swarm)
+    swarm.run(FOLLOW_AFTER_S + 2)
+    assert swarm.nodes["hub"].node.phase == Phase.TRAINING
 
 
 def test_nodes_that_are_stopped_together_are_not_cut_off() -> None:

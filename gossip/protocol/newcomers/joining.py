@@ -53,6 +53,7 @@ ALONE_MAX_S = 60.0
 ALONE_WITH_PART_MAX_S = 600.0
 SAY_FIRST_S = 5.0
 SAY_EVERY_S = 20.0
+ENDED_FIRST = "the run ended before this node had its state"
 
 
 @dataclass(slots=True)
@@ -135,7 +136,7 @@ class Joiner:
         if self.is_done or self._alone_since == math.inf:
             return ""
         if progress.is_over or is_stopped:
-            return "the run ended before this node had its state"
+            return ENDED_FIRST
         has_part = self._without_copy < len(self._copies)
         alone_s = now - self._alone_since
         if alone_s < (ALONE_WITH_PART_MAX_S if has_part else ALONE_MAX_S):
