@@ -371,3 +371,16 @@ def test_the_last_incarnation_is_no_crash(membership: Membership) -> None:
     late = Membership(ME, "m:1", random.Random(1), incarnation=INCARNATION_MAX + 1)
     late.set_address("m:2")
     assert late.own_update().incarnation == INCARNATION_MAX
+
+
+def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None:
+    """While hundreds join, a refutation may never find room in a message to us."""
+    we, neighbour = Membership(ME, "m:1", random.Random(1)), Membership(A, "a:1", random.Random(2))
+    crowd = [say(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
+    we.on_updates(A, (say(A), *crowd, say(B, State.SUSPECT)), 0.0)
+    neighbour.on_updates(ME, (say(ME), *crowd, say(B, incarnation=1)), 0.0)
+    questions = [news for _, news in sent(wait(we, 0.0, 1.5, linked=(A,)), msg.News)]
+    assert questions and state_of(we, B) == State.SUSPECT
+    for _, answer in sent(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
+        we.on_updates(A, answer.updates, 1.5)  # type: ignore[union-attr]
+    assert state_of(we, B) == State.ALIVE

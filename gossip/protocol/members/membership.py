@@ -4,9 +4,9 @@ Holds the member table. Probes go over open links only; callers pass in the link
 over its own link is taken as it is. What it says of other members is a hint: a reported death is only a suspicion here,
 which our own probe confirms, or which the suspect refutes by raising its incarnation (its own version number).
 
-Behind routers, a refutation may not reach everybody in time: a leaf (member.py) hears of the swarm by one way only, and
-each newcomer's withdrawn address is one more change to tell. So there a node names its suspects to a few neighbours,
-which correct it, and a leaf gets time to dial again when its link breaks.
+A refutation may not reach everybody in time: in a large swarm it competes with each join for room in messages, and
+behind routers a leaf (member.py) hears of the swarm by one way only. So there a node names its suspects to a few
+neighbours, which correct it, and a leaf gets time to dial again when its link breaks.
 """
 
 from __future__ import annotations
@@ -403,7 +403,10 @@ class Membership:
             member.heard_at = now  # one suspicion per silence
         return [e for m in silent for e in self._suspect(m, now, f"nothing new of it for {patience_s:.0f} s")]
 
-    # -- Behind routers ------------------------------------------------------------------------------
+    # -- Late refutations ----------------------------------------------------------------------------
+
+    def _may_miss_news(self) -> bool:
+        return self.has_routers or self.members.living > UPDATES_MAX
 
     def _suspect_lost_leaves(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
@@ -416,7 +419,7 @@ class Membership:
 
     def _ask_about_suspects(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
-        if not self.has_routers:
+        if not self._may_miss_news():
             return []
         old = (member for member in self.members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
         suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
@@ -428,7 +431,7 @@ class Membership:
 
     def _correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
         """Tell `peer` of the refutations that it has missed."""
-        if not self.has_routers:
+        if not self._may_miss_news():
             return []
         doubted = ((self.members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
         newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
