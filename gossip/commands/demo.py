@@ -68,7 +68,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
     result = launcher.run(alone_steps=ALONE_STEPS)
     spec = launcher.run_folder.path / "spec.toml"
     launcher.console.say(
-        f"\nAcross two machines: start the first with\n  gossip node {spec} --listen tcp://0.0.0.0:7700\n"
-        "and paste the line it prints, gossip node --join TICKET, on the second."
+        f"\nAcross two machines: start the first with\n  gossip node {spec} --listen 7700\n"
+        "and paste the line it prints, gossip node --join TICKET, on the second. In two homes, add --open-port."
     )
     return result

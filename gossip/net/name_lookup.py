@@ -68,7 +68,7 @@ def _is_numeric(address: str) -> bool:
 
 
 def _numbers(address: str) -> list[str]:
-    """IP:PORT of each result: those with a route first, of these IPv4 first, as nodes listen at 0.0.0.0 by default."""
+    """IP:PORT of each result: those with a route first, of these IPv4 first, as some nodes listen only on IPv4."""
     host, _, port = address.rpartition(":")
     found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     choices = dict.fromkeys((family, _with_scope(place)) for family, _, _, _, place in found)
