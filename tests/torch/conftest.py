@@ -17,5 +17,8 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
 
 
 @pytest.fixture(autouse=True)
-def seeded() -> None:
-    pytest.importorskip("torch").manual_seed(0)
+def seeded_on_one_thread() -> None:
+    """On busy cores, OpenMP's threads wait for each other so long that a tiny model's step takes 0.3 s."""
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(0)
+    torch.set_num_threads(1)
