@@ -202,8 +202,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     A command settles them once, with its options. Everybody below it reads them here.
     """
 
-    # "*" is every IPv4 and IPv6 address. libzmq falls back to IPv4 on a system without IPv6.
-    listen: Annotated[str, Meta(description=ENDPOINT_EXPECTED)] = "tcp://*:7700"
+    listen: Annotated[str, Meta(description=ENDPOINT_EXPECTED)] = "tcp://0.0.0.0:7700"
     advertise: Annotated[str, Meta(description=ADVERTISE_EXPECTED)] = ""
     data_dir: Annotated[str, Meta(description="a folder that holds the data files")] = ""
     data_memory: Annotated[
@@ -232,8 +231,12 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def endpoint(self) -> str:
-        """Where to listen: tcp://HOST:PORT, or "none"."""
-        return typed_endpoint(self.listen)
+        """Where to listen: tcp://HOST:PORT, or "none".
+
+        0.0.0.0, which stored experiments and scripts name, becomes "*": every IPv4 and IPv6 address. libzmq falls back
+        to IPv4 on a system without IPv6.
+        """
+        return typed_endpoint(self.listen).replace("//0.0.0.0:", "//*:")
 
     @property
     def announced(self) -> str:

@@ -33,7 +33,7 @@ def join(
     *,
     steps: int | None = 0,
     name: str = "torch",
-    listen: str = "tcp://*:0",
+    listen: str = "tcp://0.0.0.0:0",
     advertise: str = "",
     meet: str | Sequence[str] = (),
     open_port: bool = False,

@@ -91,8 +91,16 @@ def test_a_node_that_had_joined_listens_where_others_know_it(tmp_path: Path) -> 
     run.note(node=to_remember(NodeOptions(ticket="T"), machine, "tcp://0.0.0.0:41234"))
     home = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
     assert home.past is not None
-    assert machine_of(as_before(NodeOptions(), home.past), EXPERIMENT, joins=False).endpoint == "tcp://0.0.0.0:41234"
+    assert machine_of(as_before(NodeOptions(), home.past), EXPERIMENT, joins=False).endpoint == "tcp://*:41234"
     home.leave()
+
+
+@pytest.mark.parametrize(
+    ("listen", "endpoint"),
+    [("", "tcp://*:7700"), ("0.0.0.0:7800", "tcp://*:7800"), ("tcp://10.0.0.0:7800", "tcp://10.0.0.0:7800")],
+)
+def test_every_address_includes_ipv6(listen: str, endpoint: str) -> None:
+    assert machine_of(NodeOptions(listen=listen), EXPERIMENT, joins=False).endpoint == endpoint
 
 
 def test_a_new_ticket_knows_better_where_a_member_is(tmp_path: Path) -> None:

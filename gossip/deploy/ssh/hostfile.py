@@ -101,7 +101,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         return {"queue": msgspec.to_builtins(self.queue)} if self.queue else {}
 
     def listen_endpoint(self, slot: int) -> str:
-        return f"tcp://*:{self.listen + slot}"
+        return f"tcp://0.0.0.0:{self.listen + slot}"
 
     def advertised_address(self, slot: int) -> str:
         """HOST:PORT of the node in this slot; "" where none was given."""
