@@ -153,6 +153,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
         for each in values[-1]:
             each[4] += [field.default for field in dataclasses.fields(msg.Status)][len(each[4]) :] + later
             each += later
+    values += [field.default for field in dataclasses.fields(message)][len(values) - 2 :]  # omitted when they end it
     assert wire.decode_message(msgpack.packb([*values, *later])) == message
 
 
