@@ -269,7 +269,7 @@ class Node:
             case msg.News(updates):
                 return self._on_updates(peer, updates, now)
             case msg.MembersRequest():
-                return [ev.Send(peer, self.membership.sample(msg.MEMBERS_MAX - 1))]
+                return self.membership.on_members_request(peer, now)
             case msg.Parting():
                 return self.links.on_parting(peer)
             case msg.Members(updates):

@@ -384,3 +384,20 @@ def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None
     for _, answer in sent(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
         we.on_updates(A, answer.updates, 1.5)  # type: ignore[union-attr]
     assert state_of(we, B) == State.ALIVE
+
+
+def test_a_newcomer_that_asks_again_gets_only_donors_and_news(membership: Membership) -> None:
+    """Two hundred newcomers that each got the whole list every few seconds would fill a home connection."""
+
+    def listed(peer: bytes, now: float) -> set[bytes]:
+        ((_, reply),) = sent(membership.on_members_request(peer, now), msg.Members)
+        return {update.key for update in reply.updates}
+
+    late = b"d" * 32
+    membership.on_updates(B, (say(B, sequence=2, phase=Phase.TRAINING),), 0.5)
+    assert listed(A, 1.0) == listed(B, 1.0) == {ME, A, B, C}
+    membership.on_updates(late, (say(late),), 1.5)
+    assert listed(A, 2.0) == {ME, B, late}
+    assert listed(B, 2.0) == {ME, A, B, C, late}, "a member with a model looks for lost members"
+    membership.on_link_closed(A)
+    assert listed(A, 3.0) == {ME, A, B, C, late}, "it may have restarted"

@@ -21,11 +21,13 @@ from typing import Any
 
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import (
+    MEMBERS_MAX,
     MEMBERS_WITH_SCORES_MAX,
     UPDATES_MAX,
     Ack,
     Members,
     News,
+    Phase,
     Ping,
     PingRequest,
     State,
@@ -83,6 +85,7 @@ class Membership:
         self._has_left = False
         self._probes = Probes()
         self._contact_at: dict[bytes, float] = {}  # linked peer -> when it last sent something, or was probed
+        self._listed_at: dict[bytes, float] = {}  # linked peer -> when it last got a member list
         self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
         self._next_probe_at = 0.0
         self._has_new_suspicion = False  # a new suspicion is to be told at the next tick
@@ -148,12 +151,16 @@ class Membership:
         self.address = address
         self.incarnation = min(self.incarnation + 1, INCARNATION_MAX)
 
-    def sample(self, count: int) -> Members:
-        """The reply to a MembersRequest: our own record, then up to `count` others, living ones first."""
+    def sample(self, count: int, since: float = -math.inf) -> Members:
+        """Our own record, then up to `count` others, living ones first.
+
+        since: leave out members without a model whose state has not changed since then.
+        """
         own = self.status
         is_long = own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch
         count = min(count, MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
-        others = sorted(self.members.values(), key=lambda member: (member.state, member.key))
+        news = (member for member in self.members.values() if member.since >= since or is_trained(member))
+        others = sorted(news, key=lambda member: (member.state, member.key))
         living = [member for member in others if member.is_alive]
         if len(living) > count:
             others = self._rng.sample(living, count)
@@ -201,6 +208,7 @@ class Membership:
     def on_link_closed(self, peer: bytes) -> list[Effect]:
         """Drop the probes of `peer`: without a link, a missing answer says nothing about it."""
         self._contact_at.pop(peer, None)
+        self._listed_at.pop(peer, None)
         self._probes.forget(peer)
         return []
 
@@ -213,6 +221,16 @@ class Membership:
             self._redialing[peer] = now + REDIAL_S, f"link lost: {reason}"
             return []
         return self._suspect(member, now, f"link lost: {reason}")
+
+    def on_members_request(self, peer: bytes, now: float) -> list[Effect]:
+        """A newcomer that asks again looks for donors, and gets only those and what has changed.
+
+        Whole lists for a burst of newcomers would fill the connection of the one member that they can all reach.
+        """
+        is_newcomer = peer in self.members and self.members[peer].status.phase == Phase.JOINING
+        since = self._listed_at.get(peer, -math.inf) if is_newcomer else -math.inf
+        self._listed_at[peer] = now
+        return [Send(peer, self.sample(MEMBERS_MAX - 1, since))]
 
     def on_ping(self, peer: bytes, message: Ping, now: float) -> list[Effect]:
         effects = self.on_updates(peer, message.updates, now)
