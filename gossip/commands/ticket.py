@@ -50,7 +50,8 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(minted.expiry))
     click.echo(f"gossip node --join {minted.text()}")
     addresses = [address for address, _ in endpoints]
-    click.echo(f"valid until {until}; connects to {', '.join(map(described, addresses))}", err=True)
+    places = dict.fromkeys(described(address) for several in addresses for address in several.split(","))
+    click.echo(f"valid until {until}; connects to {', '.join(places)}", err=True)
     if are_for_one_network(addresses):
         click.echo(f"{ONE_NETWORK} a node with {WAYS_IN}", err=True)
     result = folder.notes().get("result") or {}

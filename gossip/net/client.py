@@ -42,6 +42,7 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
+from gossip.spec.addresses import are_for_one_network
 
 WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
@@ -357,7 +358,9 @@ def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -
         refusal = refused.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
         addresses.setdefault(reason, []).append(described(address))
-    return "no member answers: " + "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
+    reasons = "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
+    are_private = are_for_one_network(address for address, _ in endpoints)
+    return f"no member answers{' at these private addresses, which work in one network only' * are_private}: {reasons}"
 
 
 def _shortened(addresses: Sequence[str]) -> str:

@@ -28,7 +28,10 @@ ADVERTISE_EXPECTED = (
 ENDPOINT_EXPECTED = "tcp://HOST:PORT, like tcp://0.0.0.0:7700 or tcp://[::1]:7700, with a port from 0 to 65535"
 # Parts of the advice for a ticket with private addresses only.
 ONE_NETWORK = "this ticket works in the local network only; for others, start"
-WAYS_IN = "--open-port or --meet HOST, or forward a fixed port to it and add --listen PORT --advertise HOST:PORT"
+WAYS_IN = (
+    "--open-port or --meet HOST (a public machine that runs `gossip meet`), or forward a fixed port to it and add "
+    "--listen PORT --advertise ROUTER:PORT; then use its new ticket"
+)
 
 # Addresses come from peers and tickets too. Only a host name or number and a port may reach libzmq, whose own syntax
 # also has wildcards, interface names and "source;destination".

@@ -351,7 +351,7 @@ TROUBLES: dict[str, Callable[[Event], str]] = {
     "alone": lambda e: (
         "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
         if e.get("has_trained")
-        else "training begins as soon as somebody joins: gossip node --join TICKET FOLDER-OR-TABLE"
+        else "training begins as soon as somebody joins, with the command above and their own folder or table"
     ),
     "cut_off": lambda e: (
         f"no link to any other member: this node is cut off from {counted(e.get('members', 0), 'member')}, and keeps "
@@ -396,8 +396,8 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "member_dead": lambda e: _with(e, f"{_peer(e)} is dead"),
     "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'said goodbye'}",
     "link_refused": lambda e: (
-        ""  # reported before
-        if e.get("is_known")
+        ""
+        if e.get("is_known") or e.get("is_expected")
         else _with(e, f"no link with {_peer(e)} at {_address(e) or 'an unknown address'}", "reason")
     ),
     "peer_cut_off": lambda e: _with(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
@@ -405,7 +405,11 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "partition_suspected": lambda e: (
         f"{counted(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
     ),
-    "partition_over": lambda e: f"the lost members are back, or given up on, after {e.get('after_s', 0.0):.0f} s",
+    "partition_over": lambda e: (
+        f"no longer looking for {counted(e['given_up'], 'lost member')} after {e.get('after_s', 0.0):.0f} s"
+        if e.get("given_up")
+        else f"the lost members are back after {e.get('after_s', 0.0):.0f} s"
+    ),
     "views_differ": lambda e: (
         f"{_peer(e)} sees {counted(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: asking it for them"
     ),

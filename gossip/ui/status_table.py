@@ -10,7 +10,7 @@ from rich.text import Text
 
 from gossip.history import ENDS, GONE, accuracy_note, accuracy_of, some_of
 from gossip.live.status import OLDER, UNHEARD, Report
-from gossip.protocol.interface.routes import described
+from gossip.protocol.interface.routes import meeting_point_of
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
 
@@ -83,7 +83,8 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
     if any(node["state"] == UNHEARD for node in nodes):
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
     if relayed := [f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in living if n.get("relayed_links")]:
-        yield f"links: relayed by a meeting point: {some_of(relayed)}; all others direct"
+        has_others = any(node["links"] > node.get("relayed_links", 0) for node in living)
+        yield f"links: relayed by a meeting point: {some_of(relayed)}{'; all others direct' * has_others}"
     elif any(node["links"] for node in living):
         yield "links: all direct"
 
@@ -140,6 +141,7 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
     elif when == "past":
         state = f"was {state}"
     accuracy, loss, heard_s = node["accuracy"], node["loss"], node["heard_s"]
+    address = node["address"].partition(",")[0]
     has_loss = loss is not None and (loss != 0 or when == "past")  # members tell each other 0 where there is none
     return [
         node["name"],
@@ -156,5 +158,5 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         str(node["incarnation"]),
         "-" if heard_s is None else "now" if heard_s < 2 and when == "now" else duration(heard_s),
         node.get("version") or "?",
-        described(node["address"].partition(",")[0]) or "-",
+        f"waits at {point}" if (point := meeting_point_of(address)) else address or "-",
     ]

@@ -225,7 +225,7 @@ def test_a_join_does_not_end_before_the_meeting_point_was_tried(make_node: MakeN
 
 
 def test_a_ticket_with_private_addresses_only_is_explained(make_node: MakeNode) -> None:
-    """A new ticket would name the same addresses."""
+    """A new ticket helps only once its node has a way in."""
     error, _ = failure_of("192.168.1.10:7700,[fd00::10]:7700", make_node(is_member=False))
     assert all(words in error for words in ("only private addresses", "--open-port", "--meet", "forward a fixed port"))
-    assert "new ticket" not in error
+    assert error.count("new ticket") == 1 and error.endswith("then use its new ticket")

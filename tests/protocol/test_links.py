@@ -247,3 +247,20 @@ def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> No
     assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
     links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
     assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), through("point:7701"), DIAL_PATIENCE_S)]
+
+
+@pytest.mark.parametrize(
+    ("known", "code", "is_expected"),
+    [
+        (f"192.168.1.10:7700,{through('meet.example:7701')}", "UNREACHABLE", True),
+        ("192.0.2.7:7700,192.168.1.10:7700", "NO_HANDSHAKE", True),  # our own home has a machine with that address
+        ("192.168.1.10:7700", "UNREACHABLE", False),
+        ("192.0.2.7:7700,192.168.1.10:7700", "TICKET_REVOKED", False),
+    ],
+)
+def test_a_private_address_that_fails_is_no_news_while_there_is_another_way(
+    links: Links, known: str, code: str, is_expected: bool
+) -> None:
+    learn(links, key(1), address=known)
+    (note,) = links.on_link_refused(key(1), "192.168.1.10:7700", code, "why", 0.0)
+    assert note.fields.get("is_expected", False) == is_expected

@@ -70,8 +70,8 @@ def test_in_the_end_the_lost_are_dead_like_others(links: Links) -> None:
             if isinstance(effect, ev.Dial):
                 links.on_link_refused(effect.peer, effect.address, "UNREACHABLE", "", 1.0 + check * CHECK_EVERY_S)
             elif isinstance(effect, ev.Emit):
-                told.append(effect.name)
-    assert told == ["partition_suspected", "partition_over"]
+                told.append((effect.name, effect.fields.get("given_up")))
+    assert told == [("partition_suspected", None), ("partition_over", 2)]
     assert len(play(links, 300, start=1.0 + PATIENCE_S + 60)) < 2 * 300 / 15
 
 

@@ -59,6 +59,13 @@ def test_a_node_behind_a_firewall_is_told_what_to_do() -> None:
     assert len(verdicts(odd)) == 2 and not odd.said("reachability")[1]["advice"], "tried again, told once"
 
 
+def test_a_node_at_home_is_not_told_to_do_anything() -> None:
+    swarm, odd = with_one("192.168.1.10:7700", "192.168.1.10:7700")
+    assert swarm.run(40, lambda: bool(odd.said("reachability"))), story(swarm)
+    advice = odd.said("reachability")[0]["advice"]
+    assert "as is usual behind a router" in advice and "--" not in advice
+
+
 @pytest.mark.slow
 def test_a_firewall_that_opens_is_noticed() -> None:
     """After ten minutes at the latest others dial it like anybody."""

@@ -161,6 +161,7 @@ def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     deaths = [at for node in swarm.alive() for at, name, _ in node.events if name == "member_dead"]
     assert max(deaths) < healed_at, "nobody is buried for news of the other half's beliefs"
     assert all(node.said("partition_suspected") and node.said("partition_over") for node in swarm.alive())
+    assert not any(event["given_up"] for node in swarm.alive() for event in node.said("partition_over"))
 
 
 def test_two_that_lost_each_other_find_each_other_at_once() -> None:

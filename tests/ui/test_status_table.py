@@ -100,6 +100,7 @@ def test_what_others_chose_cannot_steer_the_terminal() -> None:
 def test_relayed_links_get_a_column_and_a_meeting_point_its_own_address() -> None:
     far = node("n1", links=3, relayed_links=2, address=through("meet.example:7701"))
     text = "\n".join(drawn(now(node("n0"), far), 140))
-    assert "layed" in text and "meeting point meet.example:7701" in text and ".invalid" not in text
+    assert "layed" in text and "waits at meet.example:7701" in text and ".invalid" not in text
     assert "links: relayed by a meeting point: 2 of 3 at n1; all others direct" in text
     assert "layed" not in "\n".join(drawn(now(node("n0")), 140))
+    assert "direct" not in "\n".join(drawn(now(node("n0", links=1, relayed_links=1)), 140))

@@ -51,6 +51,7 @@ CONNECT_QUICKLY_S = 1.0
 # The same refusal by the same peer is logged again after this long. So many refusals are remembered.
 TELL_REFUSAL_AGAIN_S = 600.0
 REFUSALS_TOLD_MAX = 1_024
+NOT_THERE = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the address, or another machine does
 
 
 @dataclass(slots=True)
@@ -215,6 +216,8 @@ class Links:
             logged.repeats += 1  # lost peers are dialed without end: one line in the log is enough
             return []
         fields: dict[str, object] = {"peer": peer.hex()[:8], "address": address, "code": code, "reason": reason}
+        if self._may_be_another_home(peer, address, code):
+            fields["is_expected"] = True
         if logged is not None:
             fields |= {"is_known": logged.code == code, "untold": logged.repeats}
         self._logged_refusals.pop((peer, address), None)
@@ -313,6 +316,15 @@ class Links:
             return False
         untried = [address for address in direct_in(member.address) if address not in self._failed.get(peer, ())]
         return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
+
+    def _may_be_another_home(self, peer: bytes, address: str, code: str) -> bool:
+        """Was `peer` not found at a private address, while there are other ways to it? Between homes that is usual."""
+        if code not in NOT_THERE or not is_private(address):
+            return False
+        member = self._membership.members.get(peer)
+        known = self._seeds.get(peer, "") if member is None else member.address
+        is_outside = any(each and not is_private(each) for each in known.split(","))
+        return is_outside or self.introductions.has_outside_neighbour
 
     def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
         """Where to dial a living member. Its meeting points are left out while an introduction may still come."""

@@ -33,6 +33,7 @@ class NetworkPartition:
         self._membership = membership
         self._lost: dict[bytes, _Lost] = {}
         self._began_at = 0.0
+        self._given_up = 0  # of the members lost in this partition
 
     def on_tick(self, now: float) -> list[Effect]:
         """Look for members that died together. Emits an event when a partition is suspected, and when it is over.
@@ -44,8 +45,11 @@ class NetworkPartition:
         for peer, lost in list(self._lost.items()):
             if peer not in members or members[peer].state != State.DEAD or now >= lost.until:
                 del self._lost[peer]
+                self._given_up += peer not in members or members[peer].state == State.DEAD
                 if not self._lost:
-                    effects.append(Emit("partition_over", {"after_s": round(now - self._began_at, 2)}))
+                    fields = {"after_s": round(now - self._began_at, 2), "given_up": self._given_up}
+                    effects.append(Emit("partition_over", fields))
+                    self._given_up = 0
         recent = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= TOGETHER_S]
         new = [peer for peer in recent if peer not in self._lost]
         alive = members.living + 1

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from gossip.protocol.connections.targets import is_forbidden
+from gossip.protocol.connections.targets import is_forbidden, is_private
 from gossip.protocol.interface.events import Effect, Emit, Send, TryAddress
 from gossip.protocol.interface.messages import DialBack, DialBackRequest
 from gossip.protocol.interface.routes import Route, meeting_point_of
@@ -142,7 +142,7 @@ class Reachability:
         left = self._reachable()
         if left != self._membership.address:
             self._membership.set_address(left)
-        advice = "" if not code or left or is_known or self._has_punched else _advice(address, code)
+        advice = "" if not code or left or is_known or self._has_punched else _advice(address)
         return [Emit("reachability", {"address": address, "code": code, "advertised": left, "advice": advice})]
 
     def _reachable(self) -> str:
@@ -186,12 +186,15 @@ def _test_of(address: str, first_at: float = math.inf) -> _AddressTest:
     return _AddressTest(code="") if meeting_point_of(address) else _AddressTest(first_at)
 
 
-def _advice(address: str, code: str) -> str:
+def _advice(address: str) -> str:
+    if is_private(address):
+        return (
+            f"others cannot dial this node at {address}, as is usual behind a router or firewall: it takes part all "
+            "the same, but newcomers need another member's ticket"
+        )
     port = address.rpartition(":")[2]
     fixed = port if port.isdigit() and int(port) < CHOSEN_PORTS_FROM else USUAL_PORT
     return (
-        f"others cannot dial this node at {address} ({code}): it takes part all the same, over links that it opens "
-        "itself; to let newcomers join through it, pass --open-port or --meet HOST:PORT, or forward TCP port "
-        f"{fixed} to this machine and pass --listen {fixed} --advertise HOST:{fixed}; "
-        "--advertise none stops this message"
+        f"others cannot dial this node at {address}: it takes part all the same; to let newcomers join through it, "
+        f"forward TCP port {fixed} to this machine and pass --listen {fixed} --advertise HOST:{fixed}, or use --meet"
     )
