@@ -122,7 +122,8 @@ def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None
 def counters_line(counters: Counters) -> str:
     return (
         f"{time.strftime('%Y-%m-%d %H:%M:%S')}  connections {counters.connections}, waiting {counters.waiting}, "
-        f"relays {counters.relays}; so far: introductions {counters.introductions}, "
+        f"relays {counters.relays}{' (--relay-per-day is used up)' * counters.is_day_used_up}; "
+        f"so far: introductions {counters.introductions}, "
         f"relayed {_size_text(counters.relayed_bytes)}, not there {counters.not_there}, "
         f"over a limit {counters.over_limit}, timed out {counters.timed_out}, malformed {counters.malformed}, "
         f"oversized {counters.oversized}, replayed {counters.replayed}"

@@ -6,13 +6,14 @@ dial its members, and goes on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from gossip.errors import NetworkError
 from gossip.live.node_folder import NodeOptions
 from gossip.net.join import REGISTER_S
 from gossip.net.port_mapping import PortMapping
 from gossip.net.transport import ZmqTransport
+from gossip.observe import Observer
 from gossip.protocol.interface.routes import meeting_points_in
 from gossip.spec.addresses import NONE, is_loopback
 from gossip.spec.sections import NodeSpec
@@ -44,8 +45,10 @@ class BehindRouter:
         if options.open_port:
             self._open_port(say, is_needed=begins and not points)
             transport.wait_at(points)  # takes the router's address into ours at once
-        if self._own_points:
-            self._check_meeting_points(say, is_needed=begins)
+        if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_S)):
+            raise NetworkError(
+                f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
+            )
 
     def close(self) -> None:
         """Have the router close the port. A second call does nothing."""
@@ -69,11 +72,18 @@ class BehindRouter:
         self._transport.set_mapped_address(address)
         say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
 
-    def _check_meeting_points(self, say: Callable[[str], object], *, is_needed: bool) -> None:
-        if not (problem := self._transport.meeting_problem(REGISTER_S)):
-            return
-        if is_needed:
-            raise NetworkError(
-                f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
-            )
-        say(f"goes on without a meeting point, and keeps trying: {problem}")
+
+class Outages:
+    """Logs when one of the node's meeting points is lost, and when it is back."""
+
+    def __init__(self, observe: Observer) -> None:
+        self._observe = observe
+        self._known: Mapping[str, str] = {}
+
+    def report(self, outages: Mapping[str, str]) -> None:
+        """outages: the points that cannot be reached now, each with why."""
+        for point in outages.keys() - self._known.keys():
+            self._observe("meeting_point_lost", {"point": point, "why": outages[point]})
+        for point in self._known.keys() - outages.keys():
+            self._observe("meeting_point_back", {"point": point})
+        self._known = outages

@@ -17,6 +17,7 @@ from typing import Any
 from gossip.engine import Engine
 from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
+from gossip.live.behind_router import Outages
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.node_start import Entry, LiveNode
 from gossip.live.workers import LiveWorkers
@@ -52,6 +53,7 @@ class MainLoop:
         """
         entry, transport, ledger, addresses = live.entry, live.transport, live.ledger, live.addresses
         self._transport, self._ledger, self._addresses, self._trainer = transport, ledger, addresses, trainer
+        self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
         stages = EffectStages(trainer, ledger.record_gain, save)
@@ -116,6 +118,7 @@ class MainLoop:
             for job_if_due in (self._addresses.job_if_due, self._thanks.job_if_due):
                 if job := job_if_due(self.engine.node, time.monotonic()):
                     self.workers.on_saver(job)
+            self._outages.report(self._transport.meeting_outages())
             each_round()
         self.workers.on_saver(self._thanks.job(self.engine.node))
 

@@ -29,6 +29,7 @@ from gossip.net.ways import Way
 from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
+POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
 SESSIONS_MAX = 16  # each has a thread, and other members choose the points that we call at
 CALLERS_MAX = 256  # introductions that are remembered until their relay is wanted
 _NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # failures of a punch that a relay may cure
@@ -78,11 +79,11 @@ class _Call:
     stage: _Stage = _Stage.CALLING
     token: str = ""
 
-    def failure(self, reason: str) -> LinkRefused | AddressTried:
-        """Always UNREACHABLE: the peer has refused nothing, and a later call may succeed."""
+    def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
+        """The peer has refused nothing, and a later call may succeed."""
         if self.is_trial:
             return AddressTried(self.peer, self.address, "UNREACHABLE")
-        return LinkRefused(self.peer, self.address, "UNREACHABLE", reason)
+        return LinkRefused(self.peer, self.address, code, reason)
 
 
 class Calls:
@@ -92,6 +93,7 @@ class Calls:
         self._keys, self._source_port, self._wake = keys, source_port, wake
         self._sessions: dict[str, MeetingSession] = {}  # by point, the most recently used last
         self._problems: dict[str, str] = {}  # by point at which we wait; "" while it has registered us
+        self._outages: dict[str, str] = {}  # those of the problems that are more than a wait for the first answer
         self._calls: list[_Call] = []
         self._callers: dict[tuple[str, str], Introduced] = {}  # by point and token
 
@@ -104,6 +106,10 @@ class Calls:
     def problem(self) -> str:
         """Why no point has registered us; "" if one has, or if we wait at none."""
         return "; ".join(self._problems.values()) if all(self._problems.values()) else ""
+
+    def outages(self) -> dict[str, str]:
+        """The points at which we should wait but cannot, each with why."""
+        return dict(self._outages)
 
     def call(self, peer: bytes, address: str, now: float, *, is_trial: bool, may_punch: bool = True) -> None:
         """Begin to reach `peer` at an address through a meeting point. Raises NetworkError."""
@@ -171,8 +177,10 @@ class Calls:
         match event:
             case Registered():
                 self._problems[session.point] = ""
+                self._outages.pop(session.point, None)
             case Lost(why=why) if session.point in self._problems:
                 self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {why}"
+                self._outages[session.point] = why
             case Introduced(is_caller=False):
                 yield from self._on_called(session.point, event)
             case Introduced(peer=peer):
@@ -185,10 +193,10 @@ class Calls:
                 elif call := next((call for call in calls if call.token == token), None):
                     self._calls.remove(call)
                     yield Connect(call.peer, call.address, way, call.is_trial)
-            case CallFailed(peer=peer, reason=reason):
+            case CallFailed(peer, code, reason):
                 if call := next((one for one in calls if one.peer == peer and one.stage is not _Stage.PUNCHING), None):
                     self._calls.remove(call)
-                    yield call.failure(reason)
+                    yield call.failure(reason, "UNREACHABLE" if code == "NOT_THERE" else POINT_FAILED)
 
     def _on_called(self, point: str, introduced: Introduced) -> Iterator[Step]:
         self._callers[point, introduced.token] = introduced

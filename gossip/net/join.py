@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from gossip.errors import NetworkError
 from gossip.net.address_turns import MEETING_POINT_S
+from gossip.net.calls import POINT_FAILED
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
@@ -25,12 +26,13 @@ CONNECT_S_MIN = 0.75
 REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
-MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY"})
+MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED})
 
 ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
     "or `swarm.ticket` in Python"
 )
+POINT_ADVICE = "tell whoever runs the meeting point, or start that member with --open-port and use its new ticket"
 
 
 def _connect_s_of(address: str, addresses: Sequence[str]) -> float:
@@ -82,8 +84,9 @@ class _Seed:
         return self.is_final or len(self.refused) == len(self.addresses)
 
     def reasons(self, timeout_s: float) -> list[str]:
-        """Each address and why it failed, for a person."""
-        heard = [f"{described(address)}: {why.code}, {why.reason}" for address, why in self.refused.items()]
+        """Each address and why it failed, for a person. Meeting points come first: they are the likely way in."""
+        refused = sorted(self.refused.items(), key=lambda each: not meeting_point_of(each[0]))
+        heard = [f"{described(address)}: {why.code}, {why.reason}" for address, why in refused]
         unheard = [address for address in self.addresses if address not in self.refused and not self.is_final]
         return heard + [f"{described(address)}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unheard]
 
@@ -127,7 +130,12 @@ def join_swarm(
                 transport.put_back(happened)
                 return welcome
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
-    advice = "" if any(seed.is_final for seed in seeds.values()) else advice_for(each for each, _ in ticket.seeds)
+    if any(seed.is_final for seed in seeds.values()):
+        advice = ""
+    elif any(refusal.code == POINT_FAILED for seed in seeds.values() for refusal in seed.refused.values()):
+        advice = f". To get in, {POINT_ADVICE}"
+    else:
+        advice = advice_for(each for each, _ in ticket.seeds)
     told = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
     raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
 

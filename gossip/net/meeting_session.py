@@ -40,7 +40,10 @@ _EVENTS_MAX = 1_024  # that nobody has taken
 _REFUSALS = {
     frames.NOT_THERE: ("NOT_THERE", "that node does not wait at the meeting point {}"),
     frames.BUSY: ("BUSY", "the meeting point {} has too many calls"),
-    frames.NO_RELAY: ("NO_RELAY", "no direct link is possible, and the meeting point {} has no relay to spare"),
+    frames.NO_RELAY: (
+        "NO_RELAY",
+        "no direct link is possible, and the relay of {} is off or at its limit",
+    ),
 }
 
 

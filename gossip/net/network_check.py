@@ -17,8 +17,9 @@ from gossip import spec
 from gossip.errors import GossipError, NetworkError, PeerError
 from gossip.net import wire
 from gossip.net.address_turns import MEETING_POINT_S
+from gossip.net.calls import POINT_FAILED
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
-from gossip.net.join import MAY_PASS, REGISTER_S
+from gossip.net.join import MAY_PASS, POINT_ADVICE, REGISTER_S
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
@@ -196,7 +197,9 @@ def _nobody(ticket: Ticket) -> Finding:
         found += "; it names only private addresses, which cannot be reached from another network"
         return Finding("members", BAD, found, f"start its node with {WAYS_IN}")
     fix = "a new ticket, from a member that runs: gossip ticket RUN"
-    if not meeting_points_in(addresses) and not all(map(is_loopback, addresses.split(","))):
+    if meeting_points_in(addresses):
+        fix = f"if a line above says {POINT_FAILED}, {POINT_ADVICE}; else {fix}"
+    elif not all(map(is_loopback, addresses.split(","))):
         fix += f"; if it is behind a router, start it with {WAYS_IN}"
     return Finding("members", BAD, found, fix)
 

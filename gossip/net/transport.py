@@ -177,6 +177,10 @@ class ZmqTransport:
         self.put_back(happened)
         return self._outgoing.calls.problem()
 
+    def meeting_outages(self) -> dict[str, str]:
+        """The meeting points at which we should wait but cannot, as of the last `poll`, each with why."""
+        return self._outgoing.calls.outages()
+
     def set_mapped_address(self, address: str) -> None:
         """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
 

@@ -358,6 +358,10 @@ TROUBLES: dict[str, Callable[[Event], str]] = {
         "trying to reach them"
     ),
     "reconnected": lambda e: f"linked with another member again, after {e.get('after_s', 0.0):.0f} s alone",
+    "meeting_point_lost": lambda e: _with(
+        e, f"nobody can join through the meeting point {e.get('point', '-')} until it is reached again"
+    ),
+    "meeting_point_back": lambda e: f"waiting at the meeting point {e.get('point', '-')} again",
     "checkpoint_refused": lambda e: _with(e, "a checkpoint cannot be used, going back to the one before"),
     "checkpoint_failed": lambda e: _with(e, "no checkpoint could be written, training goes on and the last one stays"),
     "backup_failed": lambda e: _with(e, "no backup could be made, training goes on"),

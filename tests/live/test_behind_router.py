@@ -108,7 +108,18 @@ def test_a_dead_meeting_point_stops_only_a_founder(world: World) -> None:
     with pytest.raises(NetworkError, match="--meet: no answer; expected a machine that runs `gossip meet`"):
         world.start(meet=(POINT,))
     world.start(SEED, meet=(POINT,))
-    assert world.said == ["goes on without a meeting point, and keeps trying: no answer"]
+    assert world.points == [POINT, OTHER_POINT]
+
+
+def test_an_outage_of_a_meeting_point_is_logged_once_and_so_is_its_end() -> None:
+    logged = []
+    outages = behind_router.Outages(lambda name, fields: logged.append((name, fields)))
+    for now in ({}, {POINT: "no answer"}, {POINT: "connection refused"}, {}, {}):
+        outages.report(now)
+    assert logged == [
+        ("meeting_point_lost", {"point": POINT, "why": "no answer"}),
+        ("meeting_point_back", {"point": POINT}),
+    ]
 
 
 @pytest.mark.parametrize(

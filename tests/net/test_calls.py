@@ -134,7 +134,7 @@ def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
 
 def test_a_refusal_says_that_the_point_cannot_be_reached(make_node: MakeNode) -> None:
     refusal = refusal_of(make_node(), b"p" * 32, through(closed_address()))
-    assert refusal.code == "UNREACHABLE"
+    assert refusal.code == calls.POINT_FAILED
     assert refusal.reason == f"the meeting point {closed_address()} cannot be reached: connection refused"
 
 
@@ -165,7 +165,7 @@ def test_a_node_waits_again_at_a_point_that_has_restarted(make_node: MakeNode, m
     poll_until(lambda: b.meeting_problem(0), b)
     assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.meeting_problem(0)
     with MeetingPoint(first.port, host="127.0.0.1"):
-        assert b.meeting_problem(BUSY_S) == ""
+        assert b.meeting_problem(BUSY_S) == "" and not b.meeting_outages()
         call(make_node(), b)
 
 
@@ -173,6 +173,8 @@ def test_one_point_that_works_is_enough(make_node: MakeNode, point: MeetingPoint
     node = make_node()
     node.wait_at([closed_address(), f"127.0.0.1:{point.port}"])
     assert node.meeting_problem(BUSY_S) == ""
+    poll_until(node.meeting_outages, node)
+    assert node.meeting_outages() == {closed_address(): "connection refused"}
 
 
 def test_sessions_are_limited_and_idle_ones_make_room(
@@ -183,5 +185,5 @@ def test_sessions_are_limited_and_idle_ones_make_room(
     a.dial(b"p" * 32, through(closed_address()))
     a.dial(b.key, b.address)
     poll_until(lambda: len(a.said) == 2, a)
-    assert [event.code for event in a.said] == ["CANNOT_DIAL", "UNREACHABLE"]
+    assert [event.code for event in a.said] == ["CANNOT_DIAL", calls.POINT_FAILED]
     call(a, b)

@@ -203,13 +203,13 @@ def test_an_experiment_with_a_backbone_takes_the_swarms_features(
                 enter(make_node(is_member=False), ours, ticket, within_s=20.0)
 
 
-def failure_of(addresses: str, newcomer: LoopbackNode) -> tuple[str, list[str]]:
+def failure_of(addresses: str, newcomer: LoopbackNode, code: str = "UNREACHABLE") -> tuple[str, list[str]]:
     """The error of a join without any time, where nothing answers, and the addresses dialed. Nothing is sent."""
     dialed = []
 
     def dial(peer: bytes, address: str, connect_s: float) -> None:
         dialed.append(address)
-        newcomer.put_back([LinkRefused(peer, address, "UNREACHABLE", "nothing answers")])
+        newcomer.put_back([LinkRefused(peer, address, code, "nothing answers")])
 
     newcomer.dial = dial  # type: ignore[method-assign, assignment]
     with pytest.raises(NetworkError) as failure:
@@ -222,6 +222,13 @@ def test_a_join_does_not_end_before_the_meeting_point_was_tried(make_node: MakeN
     error, dialed = failure_of(",".join(addresses), make_node(is_member=False))
     assert dialed == addresses
     assert "meeting point meet.example:7701: UNREACHABLE" in error and ".invalid" not in error
+
+
+def test_a_meeting_point_that_fails_is_named_first_and_no_member_is_said_to_have_left(make_node: MakeNode) -> None:
+    addresses = f"192.168.1.10:7700,{through('meet.example:7701')}"
+    error, _ = failure_of(addresses, make_node(is_member=False), "POINT_FAILED")
+    assert error.startswith("could not join: meeting point meet.example:7701")
+    assert "whoever runs the meeting point" in error and "have left" not in error
 
 
 def test_a_ticket_with_private_addresses_only_is_explained(make_node: MakeNode) -> None:

@@ -371,8 +371,9 @@ def test_a_relay_stops_reading_while_the_other_end_does(scene: Scene) -> None:
 
 
 def test_relays_end_when_the_bytes_of_the_day_are_used_up(scene: Scene) -> None:
-    scene.open(relay_bytes_per_day=1_000 + 2 * len(SIGNATURE))
+    point = scene.open(relay_bytes_per_day=1_000 + 2 * len(SIGNATURE))
     one, other = scene.relayed()
+    assert not point.counters().is_day_used_up
     one.socket.sendall(bytes(1_000))
     assert len(other.read(1_000)) == 1_000
     one.socket.sendall(b"more")
@@ -381,6 +382,7 @@ def test_relays_end_when_the_bytes_of_the_day_are_used_up(scene: Scene) -> None:
     caller.session.call(callee.keys.public)
     caller.session.ask_for_relay(caller.next(Introduced).token)
     assert caller.next(CallFailed).code == "NO_RELAY"
+    wait_until(lambda: point.counters().is_day_used_up)
 
 
 def test_a_point_that_falls_silent_is_noticed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

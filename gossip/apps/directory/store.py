@@ -39,7 +39,9 @@ class EntryStore:
     def __init__(self, folder: Path) -> None:
         """Raises SpecError where there is no such folder."""
         if not folder.is_dir():
-            raise SpecError(f"{folder}: no such folder; expected one with entries, which gossip publish writes")
+            raise SpecError(
+                f"{folder}: no such folder; expected one with entries, which gossip publish writes, or an empty one"
+            )
         self.folder = folder
         self.entries: Entries = {}  # expired ones too; replaced as a whole, never changed
         self._files: dict[str, tuple[Stamp, Entries]] = {}

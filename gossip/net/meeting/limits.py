@@ -42,11 +42,12 @@ DEFAULTS = Limits()
 
 @dataclass(slots=True)
 class Counters:
-    """The first three are current numbers, the others totals since the start."""
+    """The first four are about the present, the others totals since the start."""
 
     connections: int = 0
     waiting: int = 0
     relays: int = 0
+    is_day_used_up: bool = False  # the relay's bytes for these 24 hours
     introductions: int = 0
     relayed_bytes: int = 0
     not_there: int = 0  # calls for a key that does not wait here

@@ -88,6 +88,7 @@ class Tables:
             self.counters.timed_out += 1
             visitor.transport.abort()
         self._by_token = {token: call for token, call in self._by_token.items() if now < call.expires_at}
+        self.counters.is_day_used_up = self.limits.relay_bytes_per_day > 0 and self._budget.is_used_up(now)
         # An address is remembered until its allowance is full again, so that reconnecting gains nothing.
         self._origins = {at: it for at, it in self._origins.items() if it.connections or not it.calls.is_full(now)}
 
