@@ -54,6 +54,9 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     click.echo(f"valid until {until}; connects to {', '.join(places)}", err=True)
     if are_for_one_network(addresses):
         click.echo(f"{ONE_NETWORK} a node with {WAYS_IN}", err=True)
+    elif are_for_one_network(addresses[:1]):
+        ways_in = ", ".join(described(each) for each in addresses if not are_for_one_network([each]))
+        click.echo(f"from outside the local network, it works only while a member runs at {ways_in}", err=True)
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") == "finished":
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)

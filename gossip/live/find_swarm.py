@@ -16,7 +16,7 @@ from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
 from gossip.protocol.interface.routes import meeting_point_of
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, SwarmFile, read_swarm_file
-from gossip.spec.addresses import is_address, typed_addresses
+from gossip.spec.addresses import are_for_one_network, is_address, typed_addresses
 
 RUNS = Path("runs")
 PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
@@ -60,6 +60,7 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
     # This machine's own nodes first: they are the likeliest to be reached.
     own = [(file.address, bytes.fromhex(file.key)) for file in files]
     others = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
+    others.sort(key=lambda other: are_for_one_network([other[0]]))  # a ticket has room for only a few
     endpoints: dict[bytes, str] = {}
     for address, key in (*own, *others):
         if address:

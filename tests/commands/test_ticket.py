@@ -45,3 +45,15 @@ def test_a_folder_that_knows_nobody_says_so(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     result = CliRunner().invoke(cli, ["ticket", str(run.path)])
     assert "knows no member that accepts connections" in str(result.exception)
+
+
+def test_among_many_homes_the_reachable_member_is_named_and_said_to_be_the_only_way_in(tmp_path: Path) -> None:
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    homes = tuple(Endpoint("192.168.1.10:7700", f"{number:02}" * 32) for number in range(2, 14))
+    own = {"key": "01" * 32, "address": "192.168.1.20:7700", "seeds": (Endpoint("192.0.2.2:7700", "ff" * 32),)}
+    write_swarm_file(
+        run.path, SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, members=homes, **own)
+    )
+    result = CliRunner().invoke(cli, ["ticket", str(run.path), "--json"])
+    assert json.loads(result.stdout.splitlines()[-1])["doors"][:2] == ["192.168.1.20:7700", "192.0.2.2:7700"]
+    assert "only while a member runs at 192.0.2.2:7700\n" in result.stderr
