@@ -289,7 +289,7 @@ class Introductions:
         if not self._can_introduce(asker, wanted):
             return [Send(asker, self._list_for(asker))]
         self._made.add(asker, now)
-        self._membership.has_routers = True
+        self._membership.late_refutations.has_routers = True
         one, other = self._neighbours[asker], self._neighbours[wanted]
         # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
         # the same if both ends ask at once. A client accepts no links, so it always dials.
@@ -310,7 +310,7 @@ class Introductions:
         if refusal := self._refusal(introducer, message, now):
             return [Emit("introduction_refused", fields | {"code": refusal})]
         self._followed.add(introducer, now)
-        self._membership.has_routers = True
+        self._membership.late_refutations.has_routers = True
         until = now + PUNCH_S + DIAL_PATIENCE_S
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]

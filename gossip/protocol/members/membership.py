@@ -3,10 +3,6 @@
 Holds the member table. Probes go over open links only; callers pass in the linked peers. What a peer says of itself
 over its own link is taken as it is. What it says of other members is a hint: a reported death is only a suspicion here,
 which our own probe confirms, or which the suspect refutes by raising its incarnation (its own version number).
-
-A refutation may not reach everybody in time: in a large swarm it competes with each join for room in messages, and
-behind routers a leaf (member.py) hears of the swarm by one way only. So there a node names its suspects to a few
-neighbours, which correct it, and a leaf gets time to dial again when its link breaks.
 """
 
 from __future__ import annotations
@@ -16,7 +12,6 @@ import math
 import random
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, replace
-from itertools import islice
 from typing import Any
 
 from gossip.protocol.interface.events import Effect, Emit, Send
@@ -34,21 +29,27 @@ from gossip.protocol.interface.messages import (
     Status,
     Update,
 )
-from gossip.protocol.members.member import LINKS_FEW, Member, is_leaf, is_trained
+from gossip.protocol.members.late_refutations import LateRefutations
+from gossip.protocol.members.member import Member, is_leaf, is_trained
 from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, forgettable
-from gossip.protocol.members.probes import PROBE_TIMEOUT_S, PROBES_MAX, Asker, Probe, Probes
+from gossip.protocol.members.probes import (
+    INDIRECT_PROBES,
+    PROBE_INTERVAL_S,
+    PROBE_TIMEOUT_S,
+    PROBES_MAX,
+    Asker,
+    Probe,
+    Probes,
+)
 
 __all__ = ["Member", "Membership", "is_trained"]
 
-PROBE_INTERVAL_S = 1.0
-INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 # Time from suspicion to death in a swarm of up to 8. It grows with log(members): a refutation has further to go.
 # A crash is known this long after a connection breaks. If the node just falls silent it is known within 5 s: peers
 # silent for longest are probed first, and a suspicion is sent to all linked peers at once. A pause of 2 s is suspected
 # after 1.2 s at the earliest, which leaves 1.4 s to refute. Of 1,000 such pauses none ended in a false death; with 2.0
 # here two did.
 SUSPICION_S = 2.2
-REDIAL_S = 3.0  # from the loss of our link to a leaf until it is suspected
 LATE_S = 0.3  # a tick later than this means that this process was stopped: peers get that much longer to answer
 # Last resort for a member that dies while nobody is linked to it: it is suspected after this long without a new status.
 # One arrives about every members/6 s, with a long tail (64 nodes: 10 s, 44 at worst).
@@ -80,13 +81,12 @@ class Membership:
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
         self.cut_off_from = 0  # members that we have lost with our last link; see protocol/isolation.py
-        self.has_routers = False  # members of this swarm need introductions
+        self.late_refutations = LateRefutations(self.members, rng)
         self._rng = rng
         self._has_left = False
         self._probes = Probes()
         self._contact_at: dict[bytes, float] = {}  # linked peer -> when it last sent something, or was probed
         self._listed_at: dict[bytes, float] = {}  # linked peer -> when it last got a member list
-        self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
         self._next_probe_at = 0.0
         self._has_new_suspicion = False  # a new suspicion is to be told at the next tick
         self._refute_again_at = -math.inf
@@ -183,9 +183,10 @@ class Membership:
             if self._answer_due_at(member) + self._suspicion_s() <= now:
                 effects += self._change(member, State.DEAD, now, "no answer, and no other member has heard from it")
         if now >= self._next_probe_at:
-            effects += (
-                self._suspect_the_silent(now) + self._suspect_lost_leaves(now) + self._ask_about_suspects(now, linked)
-            )
+            effects += self._suspect_the_silent(now)
+            for leaf, why in self.late_refutations.take_overdue_leaves(now):
+                effects += self._suspect(leaf, now, why)
+            effects += self.late_refutations.ask(now, linked)
             # Jitter, because four nodes that probe at the same instant see no more than one does.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
@@ -198,7 +199,7 @@ class Membership:
     def on_heard(self, peer: bytes, now: float) -> list[Effect]:
         """A message or payload came from `peer`: stop suspecting it."""
         self._contact_at[peer] = now
-        self._redialing.pop(peer, None)
+        self.late_refutations.on_heard(peer)
         return self._on_contact(peer, now) if peer in self.members.suspects else []
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
@@ -218,7 +219,7 @@ class Membership:
         if member is None or member.state != State.ALIVE:
             return []
         if is_leaf(member.address, member.status):
-            self._redialing[peer] = now + REDIAL_S, f"link lost: {reason}"
+            self.late_refutations.on_leaf_lost(peer, now, f"link lost: {reason}")
             return []
         return self._suspect(member, now, f"link lost: {reason}")
 
@@ -279,7 +280,7 @@ class Membership:
                 effects += self._learn(update, now, first_hand=update.key == peer)
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
-        effects += self._correct(peer, updates)
+        effects += self.late_refutations.correct(peer, updates)
         said_goodbye = any(update.key == peer and update.state == State.LEFT for update in updates)
         return effects if said_goodbye else effects + self._on_contact(peer, now)
 
@@ -420,40 +421,6 @@ class Membership:
         for member in silent:
             member.heard_at = now  # one suspicion per silence
         return [e for m in silent for e in self._suspect(m, now, f"nothing new of it for {patience_s:.0f} s")]
-
-    # -- Late refutations ----------------------------------------------------------------------------
-
-    def _may_miss_news(self) -> bool:
-        return self.has_routers or self.members.living > UPDATES_MAX
-
-    def _suspect_lost_leaves(self, now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        for peer, (due_at, why) in list(self._redialing.items()):
-            if now >= due_at:
-                del self._redialing[peer]
-                if peer in self.members and self.members[peer].state == State.ALIVE:
-                    effects += self._suspect(self.members[peer], now, why)
-        return effects
-
-    def _ask_about_suspects(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
-        if not self._may_miss_news():
-            return []
-        old = (member for member in self.members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
-        suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
-        if not suspects:
-            return []
-        able = [peer for peer in linked if self.is_alive(peer)]
-        able = [peer for peer in able if self.members[peer].status.links > LINKS_FEW] or able
-        return [Send(peer, News(suspects)) for peer in self._rng.sample(able, min(INDIRECT_PROBES, len(able)))]
-
-    def _correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
-        """Tell `peer` of the refutations that it has missed."""
-        if not self._may_miss_news():
-            return []
-        doubted = ((self.members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
-        newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
-        return [Send(peer, News(newer[:UPDATES_MAX]))] if newer else []
 
     # -- Probing -------------------------------------------------------------------------------------
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Any
 
+PROBE_INTERVAL_S = 1.0
+INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 PROBE_TIMEOUT_S = 0.6  # shortest timeout: a direct probe and then an indirect one fit into two probe intervals
 # Timeout in round trips, where that is longer: satellite links, queues of seconds. With 0.6 s for every peer, eight
 # nodes whose messages take that long suspect each other in turn, and each sends 35 kB of such news per second.

@@ -1,0 +1,66 @@
+"""Keeps a living member from being declared dead where its refutation comes late.
+
+In a large swarm a refutation competes with each join for room in messages, and behind routers a leaf (member.py) hears
+of the swarm by one way only. So there a node names its suspects to a few neighbours, which correct it, and a leaf gets
+time to dial again when its link breaks.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Sequence
+from itertools import islice
+
+from gossip.protocol.interface.events import Effect, Send
+from gossip.protocol.interface.messages import UPDATES_MAX, News, State, Update
+from gossip.protocol.members.member import LINKS_FEW, Member
+from gossip.protocol.members.member_table import MemberTable
+from gossip.protocol.members.probes import INDIRECT_PROBES, PROBE_INTERVAL_S
+
+REDIAL_S = 3.0  # from the loss of our link to a leaf until it is suspected
+
+
+class LateRefutations:
+    """Asks neighbours about our suspects, corrects theirs, and waits for leaves. It changes no member's state."""
+
+    def __init__(self, members: MemberTable, rng: random.Random) -> None:
+        self.has_routers = False  # members of this swarm need introductions
+        self._members = members
+        self._rng = rng
+        self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
+
+    def on_leaf_lost(self, peer: bytes, now: float, why: str) -> None:
+        self._redialing[peer] = now + REDIAL_S, why
+
+    def on_heard(self, peer: bytes) -> None:
+        self._redialing.pop(peer, None)
+
+    def take_overdue_leaves(self, now: float) -> list[tuple[Member, str]]:
+        """The leaves that have not come back in time and are not suspected yet, each with how it was lost."""
+        overdue = [peer for peer, (due_at, _) in self._redialing.items() if now >= due_at]
+        lost = [(self._members.get(peer), self._redialing.pop(peer)[1]) for peer in overdue]
+        return [(member, why) for member, why in lost if member is not None and member.state == State.ALIVE]
+
+    def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+        """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
+        if not self._may_miss_news():
+            return []
+        members = self._members
+        old = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
+        suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
+        if not suspects:
+            return []
+        able = [peer for peer in linked if peer in members and members[peer].is_alive]
+        able = [peer for peer in able if members[peer].status.links > LINKS_FEW] or able
+        return [Send(peer, News(suspects)) for peer in self._rng.sample(able, min(INDIRECT_PROBES, len(able)))]
+
+    def correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
+        """Tell `peer` of the refutations that it has missed."""
+        if not self._may_miss_news():
+            return []
+        doubted = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
+        newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
+        return [Send(peer, News(newer[:UPDATES_MAX]))] if newer else []
+
+    def _may_miss_news(self) -> bool:
+        return self.has_routers or self._members.living > UPDATES_MAX
