@@ -1,14 +1,14 @@
 """Does a swarm behind home routers do as well as one in which all can be dialed? In virtual time.
 
-    python analysis/bench/introductions.py [seven] [large] [--seeds 3] [--nodes 200]
+    python analysis/bench/introductions.py [seven] [large] [--seeds 1 2 3] [--nodes 200] [--data mnist] [--longer 4]
 
 seven   One reachable node and six homes, with three classes each. The largest share of all bytes that one node sends or
         receives, and the accuracy, also where the reachable node is killed after 20 s.
 large   One reachable node; of the others every fifth has a router with random ports. The accuracy, and how often a node
         took a member for dead, although none dies.
 
-Both train an MLP on glyphs, with the connections of the preset `home`, equally fast and without churn. The accuracy is
-that of the mean model.
+Both train an MLP, with the connections of the preset `home`, equally fast and without churn. The accuracy is that of
+the mean model.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class Case:
     step_s: float
     samples: int
     partition: str
-    random_every: int = 0  # every so-manyth router chooses random ports; 0 for none
+    random_every: int = 0  # every nth router chooses random ports; 0 for none
+    recipe: str = "glyphs"
 
 
 SEVEN = Case(7, 0.05, 300_000, "classes(3)")
@@ -52,7 +53,7 @@ class Outcome:
 
 
 def play(case: Case, seed: int, *, has_routers: bool, kills: bool = False) -> Outcome:
-    data = {"recipe": "glyphs", "partition": case.partition, "shards": case.nodes}
+    data = {"recipe": case.recipe, "partition": case.partition, "shards": case.nodes}
     experiment = gossip.experiment({"data": data, "model": {"preset": "mlp"}, "train": {"samples": case.samples}})
     plan = Plan(nodes=case.nodes, seed=seed, conditions=CONDITIONS, step_s=case.step_s, evaluates_nodes=False)
     with tempfile.TemporaryDirectory() as folder:
@@ -78,7 +79,9 @@ def play(case: Case, seed: int, *, has_routers: bool, kills: bool = False) -> Ou
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", metavar="CASE", help="seven or large; both unless given")
-    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    parser.add_argument("--data", default=SEVEN.recipe, help="the data set")
+    parser.add_argument("--longer", type=int, default=1, help="train on so many times the samples")
     parser.add_argument("--nodes", type=int, default=LARGE.nodes, help="of the large swarm")
     given = parser.parse_args()
     large = replace(LARGE, nodes=given.nodes, samples=LARGE.samples * given.nodes // LARGE.nodes)
@@ -86,8 +89,9 @@ def main() -> None:
     if unknown := set(given.cases) - runs.keys():
         parser.error(f"{min(unknown)}: expected seven or large")
     print("nodes  reachable  killed  seed  accuracy  largest share  false deaths  seconds")
-    for case, kills in (run for name in given.cases or runs for run in runs[name]):
-        for seed in range(1, given.seeds + 1):
+    for usual, kills in (run for name in given.cases or runs for run in runs[name]):
+        case = replace(usual, recipe=given.data, samples=usual.samples * given.longer)
+        for seed in given.seeds:
             for has_routers in (True, False):
                 found = play(case, seed, has_routers=has_routers, kills=kills)
                 print(
