@@ -305,12 +305,11 @@ class SimSwarm:
 
     def views_agree(self) -> bool:
         """Does every living node take exactly the other living ones to be alive?"""
-        living = [node.key for node in self.alive()]
-        return all(
-            sorted(member.key for member in node.node.membership.alive())
-            == sorted(key for key in living if key != node.key)
-            for node in self.alive()
-        )
+        views = {node.key: node.node.membership.members for node in self.alive()}
+        # Counts first: this is asked after every event, and they are known without a walk through the tables.
+        if any(view.living != len(views) - 1 for view in views.values()):
+            return False
+        return all(member.key in views for view in views.values() for member in view.alive())
 
     # -- Running nodes -------------------------------------------------------------------------------
 
