@@ -49,7 +49,7 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
         wait_for_members(nodes, 4, 60)
         verdict = finds.wait_for("reachability", 60)
         assert (verdict["code"], verdict["address"]) == ("UNREACHABLE", f"{hidden[1].ip}:7700")
-        assert "forward TCP port 7700" in finds.out.read_text()
+        assert f"others cannot dial this node at {hidden[1].ip}:7700" in finds.out.read_text()
         assert says.wait_for("started")["address"] == ""
         for node in (says, finds):
             node.wait_for("status", 60, lambda event: min(event["exchanges"], event["exchanges_answered"]) >= 3)
