@@ -28,6 +28,7 @@ from gossip.live.owner_client import Told, client_of, give_command, key_to_ban, 
 from gossip.live.status import names_in, report_now
 from gossip.net.client import SwarmClient
 from gossip.observe import read_events
+from gossip.rule import Rule
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_notes
 from gossip.runs.timeline import moments_of
@@ -35,6 +36,7 @@ from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.sim.bad_members import bad_members
 from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import Plan, Simulation
+from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.spec import Experiment, from_table, is_known, load
 from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
@@ -241,6 +243,7 @@ def simulate(
     workload: str = "real",
     together: bool = False,
     bad: str = "",
+    rule: Rule | None = None,
     folder: str | Path | None = None,
     data_dir: str = "",
     on_progress: OnProgress | None = None,
@@ -252,9 +255,10 @@ def simulate(
     (`gossip.Conditions` has them all). step_s: what a training step takes; the reference machine's unless given.
     time_s: of the world, at most. workload: real, quadratic (costs next to nothing) or none (nodes only talk).
     together: all begin at once, instead of joining. bad: "3:flip" makes three nodes spoil the models of the others
-    (docs/simulate.md), whose accuracies count. Everything else: as for `train`. The same seed, the same run.
+    (docs/simulate.md), whose accuracies count. rule: a `gossip.rule.Rule`, the update rule and codec of all nodes.
+    Everything else: as for `train`. The same seed, the same run.
     """
-    conditions = _conditions(preset, figures)
+    conditions, tuning = _conditions(preset, figures), _tuning(rule)
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
     wanted = with_features(wanted, lambda text: print(text, file=sys.stderr))
     plan = Plan(
@@ -266,6 +270,7 @@ def simulate(
         workload=workload,
         together=together,
         bad=bad_members(bad) if bad else None,
+        tuning=tuning,
     )
     run_dir = Path(folder) if folder is not None else None
     listener = SimulationListener(wanted.name, on_progress)
@@ -408,6 +413,14 @@ def _seconds(name: str, value: Any) -> float:
     if not isinstance(value, int | float) or not value > 0:
         raise SpecError(f"{name}={value!r}: expected a number of seconds above 0, such as 0.02")
     return value
+
+
+def _tuning(rule: Rule | None) -> Tuning:
+    if rule is None:
+        return SHIPPED
+    if not isinstance(rule, Rule):
+        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
+    return replace(SHIPPED, policy=replace(SHIPPED.policy, rule=rule))
 
 
 def _conditions(preset: str | Conditions, figures: Mapping[str, Any]) -> Conditions:

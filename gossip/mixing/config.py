@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from gossip.rule import Rule
+
 Band = tuple[float, float]  # a rule has no effect up to the first value, and its full effect from the second
 
 
@@ -211,6 +213,7 @@ class OfferConfig:
 class PolicyConfig:
     """All of the above. The defaults are those of the built-in trainer."""
 
+    rule: Rule = field(default_factory=Rule)
     trust: TrustConfig = field(default_factory=TrustConfig)
     heterogeneity: HeterogeneityConfig = field(default_factory=HeterogeneityConfig)
     drift: DriftConfig = field(default_factory=DriftConfig)

@@ -1,0 +1,10 @@
+"""The default codec."""
+
+from gossip.codec.interface import Codec
+
+
+class Lattice(Codec):
+    name = "lattice"
+
+
+LATTICE = Lattice()
