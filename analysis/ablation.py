@@ -127,7 +127,7 @@ def figures_of(run: Run) -> dict[str, float]:
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
     one, tuning = SCENARIOS[run.scenario], with_overrides(SHIPPED, overrides)
     swarm = Swarm(one.nodes, run.steps, 0.0, one.step_s, one.new_keys, tuning, one.own, run.model)
-    return play(one.attack, one.bad, one.split, run.seed, swarm)
+    return play(one.attack, one.bad, one.split, run.seed, swarm, "ablation")
 
 
 def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float]]:

@@ -32,13 +32,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
+from rows import record
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
@@ -109,7 +110,26 @@ def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]
     return trainer
 
 
-def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
+def changed(config: Any, shipped: Any, prefix: str = "") -> Iterator[str]:
+    """The thresholds that differ from the shipped ones, as NAME=VALUE."""
+    for field in fields(config):
+        value, usual = getattr(config, field.name), getattr(shipped, field.name)
+        if is_dataclass(value):
+            yield from changed(value, usual, f"{prefix}{field.name}.")
+        elif value != usual:
+            yield f"{prefix}{field.name}={value}"
+
+
+def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm, benchmark: str = "attacks") -> dict[str, float]:
+    """The figures of `simulate`, which are also recorded as a row of `benchmark`."""
+    figures = simulate(attack, bad, split, seed, swarm)
+    settings = {field.name: getattr(swarm, field.name) for field in fields(swarm)}
+    settings["tuning"] = list(changed(swarm.tuning, SHIPPED))
+    record(benchmark, "simulated", {"attack": attack, "bad": bad, "split": split, "seed": seed, **settings, **figures})
+    return figures
+
+
+def simulate(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
     """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
 
     Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, the

@@ -37,6 +37,7 @@ import msgspec
 from baselines import runner
 from baselines.methods import method_of
 from baselines.task import Task, task_of
+from rows import record
 
 import gossip
 from gossip.errors import GossipError, SpecError
@@ -135,8 +136,13 @@ def _task(model: str, split: str, nodes: int, seed: int) -> Task:
 
 def play(setting: Setting, seed: int, rate: float) -> Played:
     """Run one method once, in this process."""
-    if setting.method.startswith("gossip"):
-        return _play_gossip(setting, seed, rate)
+    played = (_play_gossip if setting.method.startswith("gossip") else _play_rival)(setting, seed, rate)
+    figures = asdict(played)
+    record("bytes_to_accuracy", "simulated", {**figures.pop("setting"), "seed": seed, **figures})
+    return played
+
+
+def _play_rival(setting: Setting, seed: int, rate: float) -> Played:
     # With "cifar" no node reaches TARGET, and an evaluation takes seconds.
     evaluations = 1 if setting.model == "cifar" else EVALUATIONS
     result = runner.run(

@@ -21,6 +21,7 @@ import numpy as np
 from baselines import runner
 from baselines.methods import method_of
 from baselines.task import task_of
+from rows import record
 
 import gossip
 from gossip.errors import DataError, GossipError, SpecError
@@ -154,6 +155,8 @@ class WholeRuns:
                 raise
             except GossipError:  # no node finished: at this rate they all diverge
                 end = self._played[key] = End(experiment.train.samples * self._step_s, 0.0)
+            settings = {"experiment": experiment.name, **asdict(swarm), **changes, "step_s": self._step_s}
+            record("speedup", "simulated", {**settings, "conditions": asdict(conditions), **end._asdict()})
             what = f"{swarm.method}, {swarm.nodes} nodes, {experiment.train.samples:,} samples, rate {rate:.3g}"
             print(f"{what}, seed {seed}: {end.accuracy:.2%} after {end.seconds:.1f} s", file=sys.stderr)
             if self._keep:

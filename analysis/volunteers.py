@@ -25,6 +25,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from lab import main_of, picture_file, save, sheet, table
+from rows import record
 
 import gossip
 from gossip.engine import Workers
@@ -157,6 +158,9 @@ def main() -> None:
         label: list(Crowd(given, stays=stays).play())
         for label, stays in (("volunteers come and go", False), ("machines stay", True))
     }
+    settings = {name: value for name, value in vars(given).items() if name not in ("out", "json")}
+    for label, points in curves.items():
+        record("volunteers", "simulated", {**settings, "swarm": label, "points": [asdict(point) for point in points]})
     if given.json:
         print(json.dumps({label: [asdict(point) for point in points] for label, points in curves.items()}))
     else:

@@ -53,6 +53,9 @@ from gossip.spec.units import bytes_per_s_of
 from gossip.training.building import model_of
 from gossip.training.warmup import warm_up
 
+sys.path.append(str(Path(__file__).parents[1]))
+from rows import record
+
 WORKERS, TARGET = 4, 0.97
 NO_TARGET = 2.0  # an accuracy that no worker reaches
 MORE_S = 20.0  # that a method may take longer after a worker was killed: it may hang for ever
@@ -118,7 +121,11 @@ class Comparison:
                 start = partial(start_gossip, cluster, self._spec(setting, folder))
             else:
                 start = partial(start_torch, cluster, self._data_of(setting.split), self._words(setting))
-            return timed_run(cluster, start, target=target, limit_s=limit_s, kill_at_s=undisturbed_s / 3)
+            run = timed_run(cluster, start, target=target, limit_s=limit_s, kill_at_s=undisturbed_s / 3)
+        limits = {"target": target, "limit_s": limit_s, "kill_at_s": undisturbed_s / 3}
+        settings = {**asdict(setting), "data": self._recipe, "seed": self._experiment(setting.split).seed, **limits}
+        record("live", "live", settings | asdict(run) | summary([run], target))
+        return run
 
     def alone(self, split: str, rate: float, samples: int) -> float:
         """The best accuracy of a shard that is trained alone, for as many steps as its worker takes."""
