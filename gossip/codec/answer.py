@@ -65,7 +65,7 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
 
     A peer may leave momentum out, but must not send it unasked.
     """
-    reader, blocks_offered = Reader(body), offered.blocks.size
+    reader, blocks_offered = Reader(body).of_codec(), offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, least=1)
     if (lost := offered.lost) and not failed[offered.range_codes == 0].all():

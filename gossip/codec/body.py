@@ -1,7 +1,7 @@
 """The body of a payload: a few parts in a fixed order, each raw or compressed by lz4, at most 1 MiB in all.
 
 Each part begins with its length on the wire (31 bits, little-endian) and whether it is compressed (top bit). Its size
-after decompression is never read from the wire. The receiver computes the size it expects, and any other one raises
+after decompression is not in that header. The receiver computes the size it expects, and any other one raises
 PeerError("DECODE_FAILED"). So no peer can make us allocate more memory than our own model implies.
 """
 
@@ -14,10 +14,11 @@ from typing import NamedTuple
 import lz4.block
 
 from gossip.errors import PeerError
-from gossip.protocol.interface.messages import BODY_BYTES_MAX
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, DEFAULT_CODEC, RULE_NAME_CHARS_MAX
 
 PART_HEADER = struct.Struct("<I")
 LZ4_FLAG = 1 << 31
+_EMPTY_PART = PART_HEADER.pack(0)
 
 
 class PartSize(NamedTuple):
@@ -57,6 +58,14 @@ def join(*parts: Part) -> Encoded:
     return Encoded(b"".join(chunks), tuple(sizes))
 
 
+def name_parts(codec: str) -> tuple[Part, Part]:
+    """The first parts of an offer or an answer that names its codec: an empty one, and the name.
+
+    The lattice codec's bodies have no name. Their first part is never empty, so version 0.4.0 refuses all others.
+    """
+    return Part("codec", b"", is_uniform=True), Part("codec", codec.encode("ascii"), is_uniform=True)
+
+
 class Reader:
     """Reads the parts of a peer's body, in order. Every method raises PeerError("DECODE_FAILED")."""
 
@@ -64,6 +73,16 @@ class Reader:
         if len(body) > most:
             raise malformed(f"a body of {len(body)} bytes, expected at most {most}")
         self._rest = memoryview(body)
+
+    def of_codec(self, expected: str = DEFAULT_CODEC) -> Reader:
+        """Read the name of the body's codec, and raise unless it is the expected one. Returns this reader."""
+        name = DEFAULT_CODEC
+        if self._rest[: PART_HEADER.size] == _EMPTY_PART:
+            self.take("codec", 0)
+            name = self.take("codec", min(self.next_bytes, RULE_NAME_CHARS_MAX)).decode("ascii", "replace")
+        if name != expected:
+            raise malformed(f"a body of codec {name!r}, expected {expected!r}")
+        return self
 
     def take(self, kind: str, raw_bytes: int) -> bytearray:
         """A writable copy of the next part, which must have exactly raw_bytes after decompression."""

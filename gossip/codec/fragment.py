@@ -8,9 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.codec.bits import take_quantised, take_range_codes
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
+from gossip.kernels import absmax
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 # A state is cut into about 64 fragments, of 17 to 134 kB each. The answer to a liveness probe waits until the fragment
 # before it has been sent: with 134 kB for every model, three nodes whose donor had an uplink of 256 kbit/s were
@@ -33,6 +36,34 @@ class Fragment:
     @property
     def count(self) -> int:
         return self.range_codes.size
+
+    def write(self, *vectors: np.ndarray, momentum: np.ndarray | None = None) -> None:
+        """Replace these blocks in vectors like x, and in `momentum` if it is given."""
+        part = slice(self.first * BLOCK, (self.first + self.count) * BLOCK)
+        for vector in vectors:
+            absmax.dequantise(self.x_peaks, self.x_levels, vector[part])
+        if momentum is not None:
+            absmax.dequantise(self.momentum_peaks, self.momentum_levels, momentum[part])
+
+
+def fragment_of(x: np.ndarray, momentum: np.ndarray | None, first: int, range_codes: np.ndarray) -> Fragment | None:
+    """A block for each range code, from `first` on; None if a number in them is above MAGNITUDE_MAX or NaN.
+
+    Another thread may train x meanwhile: some numbers are then a step older than others. No momentum is sent as zeros.
+    """
+    part = slice(first * BLOCK, (first + range_codes.size) * BLOCK)
+    x_peaks, x_levels = quantised(x[part].copy())
+    momentum_peaks, momentum_levels = quantised(np.zeros_like(x[part]) if momentum is None else momentum[part].copy())
+    if not (x_peaks.max() <= MAGNITUDE_MAX and momentum_peaks.max() <= MAGNITUDE_MAX):
+        return None
+    return Fragment(first, range_codes, x_peaks, x_levels, momentum_peaks, momentum_levels)
+
+
+def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
+    """(peaks, levels) of whole blocks in 8 bits. No other thread may change x, or a number could outgrow its peak."""
+    peaks, levels = np.empty(x.size // BLOCK, np.float32), np.empty(x.size, np.int8)
+    absmax.quantise(x, peaks, levels)
+    return peaks, levels
 
 
 def fragment_blocks(n_blocks: int) -> int:

@@ -1,10 +1,146 @@
-"""The default codec."""
+"""The default codec: the lowest bits of each value's lattice point, which a peer reads relative to its own value.
 
-from gossip.codec.interface import Codec
+Keeps the range of each block: how far apart two nodes may be and still read each other. kernels/exchange.py has the
+arithmetic, offer.py and answer.py the bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.codec.answer import Answer, decode_answer, encode_answer
+from gossip.codec.body import Encoded
+from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
+from gossip.codec.momentum import Momentum
+from gossip.codec.offer import Offer, Offered, decode_offer, encode_offer, offer_blocks_max
+from gossip.codec.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks
+from gossip.kernels import exchange
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.ranges import RANGE_FIRST, RANGES, range_codes
+from gossip.protocol.interface.messages import DEFAULT_CODEC
 
 
+@dataclass(frozen=True)
 class Lattice(Codec):
-    name = "lattice"
+    """3, 4 or 8 bits per parameter in an offer, as the experiment says, and fewer in its answer."""
+
+    name = DEFAULT_CODEC
+
+    def coder(self, ref: Vector, seed: int) -> LatticeCoder:
+        return LatticeCoder(ref)
 
 
 LATTICE = Lattice()
+
+
+class LatticeCoder(Coder):
+    """ranges: float32[blocks], 0 where a block never moved. median: of the other ranges; 0 while it is unknown."""
+
+    def __init__(self, ref: Vector) -> None:
+        self._ref = ref
+        self.ranges, self.median = np.zeros(ref.size // BLOCK, np.float32), 0.0
+        self._unreadable = UnreadableBlocks(self.ranges.size)
+
+    blocks_max = staticmethod(offer_blocks_max)
+    encode_answer = staticmethod(encode_answer)
+    decode_answer = staticmethod(decode_answer)
+
+    def encode_offer(self, offer: Offer) -> Encoded:
+        return encode_offer(offer, self.ranges.size)
+
+    def decode_offer(self, body: bytes, closed: Mask | None = None) -> Offer:
+        return decode_offer(body, self.ranges.size, closed)
+
+    def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
+        exchange.measure(x, self._ref, self.ranges, drift, blocks)
+
+    def on_surveyed(self) -> None:
+        known = self.ranges[self.ranges > 0.0]
+        middle = known.size // 2
+        known.partition(middle)
+        self.median, self.needs_survey = float(known[middle]) if known.size else RANGE_FIRST, False
+
+    def lost_blocks(self) -> NDArray[np.int64]:
+        return self._unreadable.blocks()
+
+    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> Offer:
+        codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
+        symbols = np.empty(blocks.size * BLOCK, np.uint8)
+        exchange.encode(x, self.ranges, bits, blocks, codes, checks, symbols)
+        if (lost := self.lost_blocks()).size:
+            codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
+        return Offer(blocks, codes, checks, symbols, momentum, bits)
+
+    def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
+        n, before = offer.blocks.size, self.ranges.take(offer.blocks)
+        levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
+        sums = exchange.answer(
+            x, self._ref, self.ranges, self.median, offer.bits,
+            offer.blocks, offer.range_codes, offer.checks, offer.symbols, unmoved, levels, codes, failed,
+        )  # fmt: skip
+        by = displacement(offer.range_codes, offer.bits, 1)
+        return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)
+
+    def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: Momentum | None, peer: bytes) -> Answer:
+        self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
+        _, codes = applied.notes
+        copies = self._unreadable.copies(x, offer)
+        return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits)
+
+    def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
+        before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
+        sums = exchange.apply(
+            x, self._ref, self.ranges, self.median or RANGE_FIRST, offered.bits,
+            offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
+        )  # fmt: skip
+        by = displacement(offered.range_codes, offered.bits, -1)
+        return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)
+
+    def on_followed(self, blocks: Blocks, applied: Applied, share: float, range_kept: float) -> None:
+        before, _ = applied.notes
+        if share < 1.0:  # otherwise the next update could be that much longer
+            self.ranges[blocks] = before + np.float32(share) * (self.ranges[blocks] - before)
+        if range_kept:
+            self.ranges[blocks] = np.maximum(self.ranges[blocks], np.float32(range_kept) * before)
+
+    def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
+        blocks, asked, failed, taken = offered.blocks, offered.range_codes == ASKS_FOR_VALUES, answer.failed, []
+        if answer.copies is not None and is_trusted:
+            places = self._unreadable.take(x, self._ref, self.ranges, blocks, answer, np.flatnonzero(asked))
+            taken, failed = blocks[places].tolist(), failed.copy()
+            failed[places] = False
+        self._unreadable.on_failed(blocks[failed & ~asked], peer)
+        self._unreadable.on_read_by(blocks[~failed], peer)
+        if offered.lost:  # one that was asked for in vain is offered as usual again
+            self._unreadable.on_read(blocks[asked])
+        return tuple(taken)
+
+    def range_codes(self, blocks: slice) -> NDArray[np.uint8]:
+        codes = super().range_codes(blocks)
+        range_codes(self.ranges[blocks], codes)
+        return codes
+
+    def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
+        self.ranges[blocks] = np.where(range_codes > 0, RANGES[range_codes], 0.0)
+        self._unreadable.on_read(blocks)
+        self.median, self.needs_survey = 0.0, True
+
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        return {"ranges": self.ranges}
+
+    def counters(self) -> dict[str, float]:
+        return {"range_median": self.median}
+
+    def restore_counters(self, counters: Mapping[str, float]) -> None:
+        self.median = counters["range_median"]
+        self.needs_survey = self.median == 0.0
+
+
+def displacement(codes: NDArray[np.uint8], bits: int, sign: int) -> Vector:
+    """What one level adds to a block, float32[n]. codes: uint8[n], of the offer. sign: 1 for the responder, else -1."""
+    return (RANGES.take(codes) * (sign / 2.0**bits)).astype(np.float32)

@@ -28,14 +28,14 @@ from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 MODEL_BLOCKS_MAX = 1 << 20  # 268 million parameters; the bitmap alone is then 128 KiB of every body
-_BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64  # 64 bytes for lengths and a key
+BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64  # 64 bytes for lengths and a key
 LOST_MAX = 64  # lost blocks whose values one offer may ask for: 16 kB of its answer
 BITS = (3, 4, 8)  # per parameter
 
 
 def offer_blocks_max(bits: int, with_momentum: bool) -> int:
     """Blocks that fit into one body, and their answer into another: 7,003 at 4 bits, 4,680 with momentum."""
-    return _BYTES_FOR_BLOCKS // (BLOCK * bits // 8 + 3 + with_momentum * MOMENTUM_BLOCK_BYTES)
+    return BYTES_FOR_BLOCKS // (BLOCK * bits // 8 + 3 + with_momentum * MOMENTUM_BLOCK_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +69,27 @@ class Offer:
         return Offered(self.blocks, self.range_codes, self.bits, self.momentum is not None)
 
 
+def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
+    """Which of a model's blocks are offered, in any codec."""
+    bitmap = np.zeros(n_blocks, np.bool_)
+    bitmap[blocks] = True
+    return Part("block_bitmap", pack_bits(bitmap))
+
+
+def take_blocks(reader: Reader, n_blocks: int, most: int, closed: np.ndarray | None) -> np.ndarray:
+    """The next part as the offered blocks, int32[1 to most], none of them `closed`. Raises PeerError."""
+    blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0].astype(np.int32)
+    if not 0 < blocks.size <= most:
+        raise malformed(f"{blocks.size} blocks offered, expected 1 to {most}")
+    if closed is not None and np.count_nonzero(closed[blocks]):
+        raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
+    return blocks
+
+
 def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
     """Offer -> body. n_blocks: how many blocks the model has."""
-    bitmap = np.zeros(n_blocks, np.bool_)
-    bitmap[offer.blocks] = True
     return join(
-        Part("block_bitmap", pack_bits(bitmap)),
+        blocks_part(offer.blocks, n_blocks),
         Part("ranges", offer.range_codes.tobytes()),
         Part("checks", offer.checks.astype("<u2").tobytes(), is_uniform=True),
         Part("symbols", pack_symbols(offer.symbols, offer.bits), is_uniform=True),
@@ -87,13 +102,8 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
 
     closed: bool[n_blocks], frozen blocks, which nobody may offer.
     """
-    reader = Reader(body)
-    blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0].astype(np.int32)
-    most = offer_blocks_max(BITS[0], False)
-    if not 0 < blocks.size <= most:
-        raise malformed(f"{blocks.size} blocks offered, expected 1 to {most}")
-    if closed is not None and np.count_nonzero(closed[blocks]):
-        raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
+    reader = Reader(body).of_codec()
+    blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), closed)
     range_codes = take_range_codes(reader, blocks.size, least=0)
     if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
         raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")

@@ -62,7 +62,7 @@ class MainLoop:
         self.workers = LiveWorkers(
             trainer, stages, experiment.exchange.every_steps_first, self._inbox.put, transport.wake, step_s_min
         )
-        settings = run_settings(experiment, replica.fragments)
+        settings = run_settings(experiment, replica.fragments).for_codec(replica.rule.codec.bits)
         if not replica.shares_momentum:
             settings = replace(settings, momentum=0.0)
         if is_loop:  # the experiment does not know its members' optimizers

@@ -1,8 +1,7 @@
-"""The arithmetic of an exchange: makes an offer, answers one, and applies an answer. Its policy takes the decisions.
+"""One node's side of an exchange: makes an offer, answers one, and applies an answer.
 
-Knows blocks of 256 parameters, which of them are in flight (offered, but not answered yet), and the range of each: how
-far apart two nodes may be and still read each other's values. kernels/exchange.py explains the codes, checks, symbols
-and levels that make up an offer and its answer. Does not know exchange ids, clocks or bytes; a peer is only a key.
+Knows blocks of 256 parameters, and which of them are in flight (offered, but not answered yet). Its policy takes the
+decisions, and its codec computes the update. Does not know exchange ids, clocks or bytes; a peer is only a key.
 
 The training thread alone calls it, and passes x each time. The caller must apply an answer at most once per exchange: a
 displacement is not idempotent.
@@ -20,27 +19,25 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from gossip.codec.answer import Answer, decode_answer, encode_answer
-from gossip.codec.fragment import Fragment, fragment_span
+from gossip.codec.fragment import Fragment, fragment_of, fragment_span
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Codec
+from gossip.codec.lattice import LATTICE
 from gossip.codec.momentum import Momentum
-from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, encode_offer, offer_blocks_max
+from gossip.codec.offer import MODEL_BLOCKS_MAX
 from gossip.errors import InvariantError
-from gossip.kernels import absmax, exchange, ranges
 from gossip.kernels import momentum as momentum_kernels
-from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.kernels.ranges import RANGE_FIRST, RANGES
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import Policy
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.trust import Trust
-from gossip.mixing.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks, quantised
-from gossip.mixing.update import Update, displacement
+from gossip.mixing.update import Update
 
 COUNTERS = (
-    "range_median", "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
+    "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
     "momentum_mixed", "draws", "failed_share", "relative_distance",
 )  # fmt: skip
 
@@ -61,7 +58,7 @@ class MixStatistics:
 
     blocks: int  # in the offer
     failed: int  # of these, blocks that were not mixed, for whatever reason
-    refused: int  # of the failed, blocks whose range was more than 8 times the responder's
+    refused: int  # of the failed, blocks in which the codec found the peer too far away
     displacement_rms: float  # over the coordinates of mixed blocks
     relative_distance: float  # |peer - own| / |own| on mixed blocks; after an offer of ours, from the answer's levels
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
@@ -90,7 +87,7 @@ class MixerStatistics:
 class Mixer:
     """Exchange state of one x: 4 bytes per parameter and a few per block, however many peers there are.
 
-    ref: float32[dim], x right after each block was last mixed. ranges: float32[blocks], 0 where a block never moved.
+    ref: float32[dim], x right after each block was last mixed. coder: this node's side of the codec.
     A checkpoint keeps `arrays` and `counters`. It does not keep which blocks are in flight: after a restart no answer
     to an earlier offer is applied.
     """
@@ -102,6 +99,7 @@ class Mixer:
         frozen: Frozen | None = None,
         policy: Policy | None = None,
         variances: RunningVariances | None = None,
+        codec: Codec = LATTICE,
     ) -> None:
         """x: float32[dim], dim a multiple of BLOCK, zeros in the padding. Raises InvariantError.
 
@@ -113,7 +111,7 @@ class Mixer:
         self.n_blocks = x.size // BLOCK
         self.ref = x.copy()
         self.frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
-        self.ranges = np.zeros(self.n_blocks, np.float32)
+        self.coder = codec.coder(self.ref, seed)
         self._draws = 0  # how often momentum was quantised: each time takes a new key
         self._seed = np.uint64(seed)
         self._in_flight = np.zeros(self.n_blocks, np.int32)
@@ -121,24 +119,22 @@ class Mixer:
         self._drift = np.zeros(self.n_blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
         self._every_block = np.arange(self.n_blocks, dtype=np.int32)
         self._surveyed = 0  # blocks measured since `_survey` last began with the first
-        self.unreadable = UnreadableBlocks(self.n_blocks)
         self.policy = policy or Policy()
         self.variances = variances or RunningVariances([])
         self._draw = np.random.default_rng(seed)  # of the coordinates that stay of an update
         self._applied_in_part = 0
-        self._range_median = 0.0  # 0: not yet known
         self._offers = self._answers = self._applied = 0
         self._blocks_mixed = self._blocks_failed = self._blocks_refused = self._momentum_mixed = 0
         self._failed_share = self._relative_distance = 0.0
 
     def offer(
         self, x: np.ndarray, fraction: float, skip_in_flight: bool, momentum: Averaged = None, bits: int = 4
-    ) -> Offer | None:
+    ) -> AnyOffer | None:
         """Offer the blocks with the highest scores by the policy, and mark them as in flight.
 
         Returns None if no block can be offered: each is in flight, frozen or not finite.
-        fraction: share of the blocks that are not frozen, 0 < fraction <= 1; at most offer_blocks_max blocks are taken.
-        momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8.
+        fraction: share of the blocks that are not frozen, 0 < fraction <= 1; no more than fits into a body.
+        momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8, unless the codec has its own.
         skip_in_flight: leave out blocks whose answer is awaited. Otherwise the same difference is halved several times,
         and swarms diverge at a round trip of two exchange periods. Leaving them out costs nothing below one period, and
         at most 0.45 point of accuracy up to two (analysis/exchange_convergence.py).
@@ -151,54 +147,43 @@ class Mixer:
         if skip_in_flight:
             is_open &= self._in_flight == 0
         candidates = is_open.nonzero()[0]
-        unreadable = self.unreadable.blocks()
-        score[unreadable] = np.inf
+        score[self.coder.lost_blocks()] = np.inf
         wanted = math.ceil(fraction * self.frozen.exchanged / BLOCK)
-        count = min(candidates.size, wanted, offer_blocks_max(bits, momentum is not None))
+        count = min(candidates.size, wanted, self.coder.blocks_max(bits, momentum is not None))
         if count == 0:
             return None
         if count < candidates.size:
             candidates = candidates[_highest(score[candidates], count)]
         blocks = self._finite(x, candidates.astype(np.int32))
-        if (count := blocks.size) == 0:
+        if blocks.size == 0:
             return None
-        codes, checks = np.empty(count, np.uint8), np.empty(count, np.uint16)
-        symbols = np.empty(count * BLOCK, np.uint8)
-        exchange.encode(x, self.ranges, bits, blocks, codes, checks, symbols)
-        if unreadable.size:
-            codes[np.isin(blocks, unreadable)] = ASKS_FOR_VALUES
         self._in_flight[blocks] += 1
         self._offers += 1
-        return Offer(blocks, codes, checks, symbols, self._quantised_momentum(momentum, blocks), bits)
+        return self.coder.offer(x, blocks, bits, self._quantised_momentum(momentum, blocks))
 
     def respond(
         self,
         x: np.ndarray,
-        offer: Offer,
+        offer: AnyOffer,
         momentum: Averaged = None,
         unmoved: np.ndarray | None = None,
         peer: bytes = b"?",
-    ) -> tuple[Answer, MixStatistics]:
+    ) -> tuple[AnyAnswer, MixStatistics]:
         """Move x half way to a peer's offer, in place, and return the answer that moves the peer by the same amount.
 
         momentum: float32[dim]. If the offer brings momentum, that is averaged into ours, and the answer returns ours as
         it was before.
         unmoved: bool[blocks in the offer], true for blocks that neither side may move; None if all may move.
         A block of our own that is in flight is answered like any other: if it were refused, some would starve.
+        Raises PeerError, with x unchanged, if the codec cannot read the offer.
         """
-        if self._range_median == 0.0:
+        if self.coder.needs_survey:
             self._survey(x)
-        n, ranges_before = offer.blocks.size, self.ranges[offer.blocks]
-        levels = np.empty(n * BLOCK, np.int8)
-        codes, failed = np.empty(n, np.uint8), np.empty(n, np.bool_)
+        n = offer.blocks.size
         with self.frozen.held(x, self.ref), self.variances.widened(x):
-            sums = exchange.answer(
-                x, self.ref, self.ranges, self._range_median, offer.bits,
-                offer.blocks, offer.range_codes, offer.checks, offer.symbols,
-                np.zeros(n, np.bool_) if unmoved is None else unmoved, levels, codes, failed,
-            )  # fmt: skip
-            update = _update(peer, offer.blocks, levels, displacement(offer.range_codes, offer.bits, 1), sums[-1])
-            share = self._follow(x, update, ranges_before)
+            applied = self.coder.respond(x, offer, np.zeros(n, np.bool_) if unmoved is None else unmoved)
+            update, share = self._follow(x, offer.blocks, applied, peer)
+        failed = applied.failed
         self._answers += 1
         self.policy.learn(update, failed)
         own, momentum_mixed, mixed = None, 0, _without(offer.blocks, failed)
@@ -206,20 +191,18 @@ class Mixer:
             own = self._quantised_momentum(momentum, mixed)
             given = offer.momentum if mixed.size == n else offer.momentum.only(~failed)
             momentum_mixed = self._mix_momentum(momentum, mixed, given)
-        self.unreadable.on_read_by(mixed, peer)
-        copies = self.unreadable.copies(x, offer)
-        statistics = self._record(n, mixed, momentum_mixed, (), *sums)
+        statistics = self._record(applied, mixed, momentum_mixed)
         if statistics.failed < statistics.blocks and share == 1.0:
             self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
         if share < 1.0:
             statistics = replace(statistics, is_followed=False)
-        return Answer(codes, failed, levels, own, copies, offer.bits), statistics
+        return self.coder.answer(x, offer, applied, own, peer), statistics
 
     def apply(
         self,
         x: np.ndarray,
-        offered: Offered,
-        answer: Answer,
+        offered: AnyOffered,
+        answer: AnyAnswer,
         momentum: Averaged = None,
         *,
         peer: bytes = b"?",
@@ -233,44 +216,32 @@ class Mixer:
         was_given_up: `give_up` has already freed the blocks. Raises InvariantError if offer and answer do not belong
         together; `decode_answer` has made sure that they do.
         """
-        blocks, range_codes = offered.blocks, offered.range_codes
-        if not blocks.size == answer.failed.size == answer.levels.size // BLOCK:
+        blocks = offered.blocks
+        if blocks.size != answer.failed.size:
             raise InvariantError(f"an answer for {answer.failed.size} blocks to an offer of {blocks.size}")
         if not was_given_up:
             self.give_up(blocks)
-        ranges_before, levels = self.ranges[blocks], answer.levels.copy()
-        with self.frozen.held(x, self.ref), self.variances.widened(x):
-            sums = exchange.apply(
-                x, self.ref, self.ranges, self._range_median or RANGE_FIRST, offered.bits,
-                blocks, range_codes, levels, answer.range_codes, answer.failed,
-            )  # fmt: skip
-            update = _update(peer, blocks, levels, displacement(range_codes, offered.bits, -1), sums[-1])
-            share = self._follow(x, update, ranges_before)
+        with self.frozen.held(x, self.ref):
+            with self.variances.widened(x):
+                applied = self.coder.apply(x, offered, answer)
+                update, share = self._follow(x, blocks, applied, peer)
+            taken = self.coder.finish(x, offered, answer, peer, share == 1.0)
         self._applied += 1
         self._applied_in_part += share < 1.0 and update.length > 0.0
-        self.policy.learn(update, answer.failed)
-        asked, taken, failed = range_codes == ASKS_FOR_VALUES, [], answer.failed
-        averaged = mixed = _without(blocks, failed)
-        if answer.copies is not None and share == 1.0:
-            with self.frozen.held(x, self.ref):
-                places = self.unreadable.take(x, self.ref, self.ranges, blocks, answer, np.flatnonzero(asked))
-            taken, failed = blocks[places].tolist(), failed.copy()
-            failed[places] = False
-            mixed = blocks[~failed]
-        self.unreadable.on_failed(blocks[failed & ~asked], peer)
-        self.unreadable.on_read_by(mixed, peer)
-        self.unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
-        momentum_mixed = 0
+        self.policy.learn(update, applied.failed)
+        mixed, momentum_mixed = _without(blocks, applied.failed), 0
         if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
-            momentum_mixed = self._mix_momentum(momentum, averaged, answer.momentum)
-        return self._record(blocks.size, mixed, momentum_mixed, tuple(taken), sums[0] - len(taken), *sums[1:])
+            given = answer.momentum
+            if mixed.size < given.codes.size:
+                given = given.only(~applied.failed[~answer.failed])
+            momentum_mixed = self._mix_momentum(momentum, mixed, given)
+        return self._record(applied, np.append(mixed, taken) if taken else mixed, momentum_mixed, taken)
 
-    def _follow(self, x: np.ndarray, update: Update, ranges: np.ndarray) -> float:
-        """Drop the part of an update to x that the policy does not allow. Returns the share that stays.
-
-        The update's levels become those that stay. ranges: of its blocks before the exchange.
-        """
-        share, levels, blocks = self.policy.share_of(update), update.levels, update.blocks
+    def _follow(self, x: np.ndarray, blocks: np.ndarray, applied: Applied, peer: bytes) -> tuple[Update, float]:
+        """Drop the part of an update to x that the policy does not allow. Returns what stays, and its share."""
+        levels = applied.levels
+        update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
+        share = self.policy.share_of(update)
         has_changed = update.length > 0.0
         if share < 1.0:
             update.take_from(x, self.ref)
@@ -282,11 +253,8 @@ class Mixer:
         self.variances.widen(x)
         if has_changed and not self.policy.accepts(update, x, self.ref):
             levels[:] = share = 0
-        if share < 1.0:  # otherwise the next update could be that much longer
-            self.ranges[blocks] = ranges + np.float32(share) * (self.ranges[blocks] - ranges)
-        if kept := self.policy.range_kept:
-            self.ranges[blocks] = np.maximum(self.ranges[blocks], np.float32(kept) * ranges)
-        return share
+        self.coder.on_followed(blocks, applied, share, self.policy.range_kept)
+        return update, share
 
     def give_up(self, blocks: np.ndarray) -> None:
         """Stop waiting for an answer about these blocks. Raises InvariantError if one is not in flight."""
@@ -296,49 +264,36 @@ class Mixer:
         self._in_flight[blocks] = in_flight - 1
 
     def fragment(self, x: np.ndarray, momentum: np.ndarray | None, index: int) -> Fragment | None:
-        """Fragment `index` of our state, for a joining node; None if a number in it is above MAGNITUDE_MAX or NaN.
-
-        May be called while another thread trains x: some numbers are then a step older than others.
-        momentum: float32[dim]; None is sent as zeros. Raises IndexError for an index beyond the last fragment.
-        """
+        """Fragment `index` of our state, see `fragment_of`. Raises IndexError beyond the last."""
         first, count = fragment_span(self.n_blocks, index)
-        part = slice(first * BLOCK, (first + count) * BLOCK)
-        codes = np.empty(count, np.uint8)
-        ranges.range_codes(self.ranges[first : first + count], codes)
-        x_peaks, x_levels = quantised(x[part].copy())
-        momentum_peaks, momentum_levels = quantised(
-            np.zeros_like(x[part]) if momentum is None else momentum[part].copy()
-        )
-        if not (x_peaks.max() <= MAGNITUDE_MAX and momentum_peaks.max() <= MAGNITUDE_MAX):
-            return None
-        return Fragment(first, codes, x_peaks, x_levels, momentum_peaks, momentum_levels)
+        return fragment_of(x, momentum, first, self.coder.range_codes(slice(first, first + count)))
 
     def load_fragment(self, x: np.ndarray, momentum: np.ndarray | None, fragment: Fragment) -> None:
-        """Replace blocks by a donor's, in place: x, ref, ranges, and momentum unless it is None."""
-        part = slice(fragment.first * BLOCK, (fragment.first + fragment.count) * BLOCK)
-        absmax.dequantise(fragment.x_peaks, fragment.x_levels, x[part])
-        if momentum is not None:
-            absmax.dequantise(fragment.momentum_peaks, fragment.momentum_levels, momentum[part])
-        self.ref[part] = x[part]
-        codes = fragment.range_codes
-        self.ranges[fragment.first : fragment.first + fragment.count] = np.where(codes > 0, RANGES[codes], 0.0)
-        self.unreadable.on_read(slice(fragment.first, fragment.first + fragment.count))
-        self._range_median, self._surveyed = 0.0, 0
+        """Replace blocks by a donor's, in place: x, ref, the codec's state, and momentum unless it is None."""
+        fragment.write(x, self.ref, momentum=momentum)
+        self.coder.on_loaded(slice(fragment.first, fragment.first + fragment.count), fragment.range_codes)
+        self._surveyed = 0
 
     # -- What a checkpoint keeps -----------------------------------------------------------------------
 
     def arrays(self) -> dict[str, np.ndarray]:
         """The arrays themselves, not copies."""
-        return {"ref": self.ref, "ranges": self.ranges, "mixed_at": self._mixed_in}
+        return {"ref": self.ref, **self.coder.arrays(), "mixed_at": self._mixed_in}
 
     def counters(self) -> dict[str, float]:
         """The plain numbers, by name."""
-        return {name: getattr(self, f"_{name}") for name in COUNTERS}
+        return self.coder.counters() | {name: getattr(self, f"_{name}") for name in COUNTERS}
 
     def restore_counters(self, counters: Mapping[str, float]) -> None:
         """Continue from a checkpoint's counters. The caller restores the arrays."""
+        self.coder.restore_counters(counters)
         for name in COUNTERS:
             setattr(self, f"_{name}", counters[name])
+
+    @property
+    def ranges(self) -> np.ndarray:
+        """Those of the lattice codec, float32[blocks]. Raises KeyError with another."""
+        return self.coder.arrays()["ranges"]
 
     @property
     def relative_distance(self) -> float:
@@ -358,32 +313,24 @@ class Mixer:
             blocks_in_flight=int(np.count_nonzero(self._in_flight)),
             failed_share_recent=self._failed_share,
             relative_distance_recent=self._relative_distance,
-            range_median=self._range_median,
+            range_median=self.coder.counters().get("range_median", 0.0),
         )
 
     def _survey(self, x: np.ndarray) -> None:
-        """Measure drifts, raise ranges to their floors, and find the median range of the blocks that ever moved.
-
-        The first call measures all blocks. Later ones measure the next SURVEYED_MAX, and renew the median each time
-        they have come to the last block.
-        """
+        """Measure drifts: of all blocks at first, later of the next SURVEYED_MAX."""
         due = self._every_block
-        if self._range_median > 0.0:
+        if not self.coder.needs_survey:
             due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
-        exchange.measure(x, self.ref, self.ranges, self._drift, due)
+        self.coder.measure(x, self._drift, due)
         self._surveyed = (self._surveyed + due.size) % self.n_blocks
-        if self._surveyed:
-            return
-        known = self.ranges[self.ranges > 0.0]
-        middle = known.size // 2
-        known.partition(middle)
-        self._range_median = float(known[middle]) if known.size else RANGE_FIRST
+        if not self._surveyed:
+            self.coder.on_surveyed()
 
     def _finite(self, x: np.ndarray, blocks: np.ndarray) -> np.ndarray:
         """The chosen blocks that are finite now: the survey may have measured them some offers ago."""
         if self.n_blocks <= SURVEYED_MAX:
             return blocks
-        exchange.measure(x, self.ref, self.ranges, self._drift, blocks)
+        self.coder.measure(x, self._drift, blocks)
         return blocks[self._drift[blocks] >= 0.0]
 
     def _quantised_momentum(self, momentum: Averaged, blocks: np.ndarray) -> Momentum | None:
@@ -405,18 +352,10 @@ class Mixer:
         return int(momentum_kernels.mix(momentum, blocks, np.uint64(given.key), given.codes, given.signs, given.outer))
 
     def _record(
-        self,
-        offered: int,
-        mixed: np.ndarray,
-        momentum_mixed: int,
-        taken: tuple[int, ...],
-        failures: int,
-        refusals: int,
-        gap_squares: float,
-        squares: float,
-        moved_squares: float,
+        self, applied: Applied, mixed: np.ndarray, momentum_mixed: int, taken: tuple[int, ...] = ()
     ) -> MixStatistics:
-        """offered: how many blocks. mixed: int32, those of them that did not fail."""
+        """mixed: the blocks that did not fail, and those `taken`."""
+        offered, failures, refusals = applied.failed.size, applied.failures - len(taken), applied.refusals
         self._mixed_in[mixed], self._drift[mixed] = self._exchanges(), 0.0
         self._blocks_mixed += offered - failures
         self._blocks_failed += failures
@@ -428,8 +367,8 @@ class Mixer:
             blocks=offered,
             failed=failures,
             refused=refusals,
-            displacement_rms=(moved_squares / coordinates) ** 0.5,
-            relative_distance=(gap_squares / squares) ** 0.5 if squares > 0.0 else 0.0,
+            displacement_rms=(applied.moved_squares / coordinates) ** 0.5,
+            relative_distance=(applied.gap_squares / applied.squares) ** 0.5 if applied.squares > 0.0 else 0.0,
             momentum_mixed=momentum_mixed,
             taken=taken,
         )
@@ -445,20 +384,15 @@ def warm_up() -> None:
     momentum = np.ones(BLOCK, np.float32)
     trust = Trust(TrustConfig())
     trust.on_gradient(x, 1.0)
-    trust.share_of(_update(b"", np.zeros(1, np.int32), np.ones(BLOCK, np.int8), np.ones(1, np.float32), 1.0))
+    trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0))
     for averaged in (momentum, SecondMoments(momentum)):
         offer = i.offer(x, 1.0, skip_in_flight=True, momentum=averaged)
         assert offer is not None
-        answer, _ = j.respond(y, decode_offer(encode_offer(offer, 1).body, 1), averaged)
-        i.apply(x, offer.offered, decode_answer(encode_answer(answer).body, offer.offered), averaged)
+        answer, _ = j.respond(y, j.coder.decode_offer(i.coder.encode_offer(offer).body), averaged)
+        i.apply(x, offer.offered, i.coder.decode_answer(j.coder.encode_answer(answer).body, offer.offered), averaged)
     fragment = i.fragment(x, x, 0)
     assert fragment is not None
     j.load_fragment(y, y, fragment)
-
-
-def _update(peer: bytes, blocks: np.ndarray, levels: np.ndarray, by: np.ndarray, squares: float) -> Update:
-    """levels: int8[n * BLOCK], not copied. squares: the sum of the squares of what the update has added."""
-    return Update(peer, blocks, levels.reshape(-1, BLOCK), by, (squares / levels.size) ** 0.5)
 
 
 def _without(blocks: np.ndarray, failed: np.ndarray) -> np.ndarray:

@@ -14,11 +14,10 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.codec.answer import Answer
-from gossip.codec.fragment import Fragment, fragment_count, fragment_span
-from gossip.codec.offer import Offer, Offered
+from gossip.codec.fragment import Fragment, fragment_count
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
+from gossip.codec.partial_state import PartialState
 from gossip.errors import InvariantError
-from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
 from gossip.mixing.frozen import Frozen
@@ -73,7 +72,7 @@ class Replica:
         running_variances: where x has the means and the variances of each batch normalisation. has_own_data: other
         members' labels are unknown.
         """
-        self.x, self.frozen = x, frozen
+        self.x, self.frozen, self.rule = x, frozen, config.rule
         statistics = [span for both in running_variances for span in both]
         self.policy = ExchangePolicy(
             x.size // BLOCK,
@@ -83,13 +82,13 @@ class Replica:
             exchanged_blocks=frozen.exchanged / BLOCK,
             is_adam=optimizer.has_second_moments,
         )
-        self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances))
+        self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
         self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
         # Our arrays, counters and optimizer steps, while a newer state is loaded over them.
         self._own_state: tuple[dict[str, NDArray[Any]], dict[str, float], int] | None = None
-        self._offered: dict[int, Offered] = {}  # by exchange id, until the answer is applied
+        self._offered: dict[int, AnyOffered] = {}  # by exchange id, until the answer is applied
         self._given_up: set[int] = set()  # ids in `_offered` whose answer is late
 
     @property
@@ -110,7 +109,7 @@ class Replica:
 
     def offer(
         self, exchange_id: int, fraction: float, skip_in_flight: bool, with_momentum: bool = False, bits: int = 4
-    ) -> Offer | None:
+    ) -> AnyOffer | None:
         """Offer blocks, see `Mixer.offer`; None if none can be."""
         momentum = self._shared_momentum if with_momentum else None
         offer = self.mixer.offer(self.x, fraction, skip_in_flight, momentum, bits)
@@ -128,15 +127,15 @@ class Replica:
         """Momentum or second moments that exchanges may read and average; None if they may not."""
         return self._optimizer.momentum if self.shares_momentum else self._optimizer.second_moments
 
-    def offered(self, exchange_id: int) -> Offered:
+    def offered(self, exchange_id: int) -> AnyOffered:
         """What that exchange offered. Raises InvariantError if it is not open."""
         if exchange_id not in self._offered:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
         return self._offered[exchange_id]
 
     def respond(
-        self, offer: Offer, crossing: Iterable[int] = (), with_momentum: bool = True, peer: bytes = b"?"
-    ) -> tuple[Answer, MixStatistics]:
+        self, offer: AnyOffer, crossing: Iterable[int] = (), with_momentum: bool = True, peer: bytes = b"?"
+    ) -> tuple[AnyAnswer, MixStatistics]:
         """Move x half way to the blocks that a peer offers. The answer moves the peer by the other half.
 
         Momentum is averaged if the offer brings it, and with_momentum. crossing: ids of our own offers to this peer
@@ -151,7 +150,7 @@ class Replica:
             unmoved = is_awaited[offer.blocks]
         return self.mixer.respond(self.x, offer, self._shared_momentum if with_momentum else None, unmoved, peer)
 
-    def apply(self, exchange_id: int, answer: Answer, peer: bytes = b"?") -> MixStatistics:
+    def apply(self, exchange_id: int, answer: AnyAnswer, peer: bytes = b"?") -> MixStatistics:
         """Move x by our half of an exchange we began with `peer`. Raises InvariantError if that was done before."""
         offered, was_given_up = self.offered(exchange_id), exchange_id in self._given_up
         del self._offered[exchange_id]
@@ -257,61 +256,3 @@ class Replica:
 def _write(source: Vector, target: Vector) -> None:
     """Copy `source` to the beginning of `target`. The padding behind it stays."""
     target[: source.size] = source
-
-
-class PartialState:
-    """A joining node's state while it arrives: remembers which donor sent which fragment, to take one's part out again.
-
-    Fragments are written to x as they arrive. Only audited fragments, which two donors send, are also kept beside x, a
-    copy for each donor. That takes audited x donors x at most 133,600 bytes: 534 kB for two of each.
-    """
-
-    def __init__(self, n_blocks: int) -> None:
-        self._n_blocks = n_blocks
-        self._donor_of: dict[int, bytes] = {}  # donors of the fragments that are not audited
-        self._audited: dict[int, dict[bytes, Fragment]] = {}
-
-    def note(self, index: int, peer: bytes, fragment: Fragment, keep: bool) -> None:
-        """`peer`'s fragment has been written to x. keep: it is audited, so keep a copy."""
-        if keep:
-            self._audited.setdefault(index, {})[peer] = fragment
-        else:
-            self._donor_of[index] = peer
-
-    def keep_only(self, donors: Iterable[bytes]) -> None:
-        """Forget the fragments of all other donors. They are still in x, and have to be loaded again."""
-        donors = tuple(donors)
-        self._donor_of = {index: peer for index, peer in self._donor_of.items() if peer in donors}
-        for index, copies in self._audited.items():
-            self._audited[index] = {peer: fragment for peer, fragment in copies.items() if peer in donors}
-
-    def audited_of(self, peer: bytes) -> list[Fragment]:
-        """`peer`'s copies of audited fragments."""
-        return [copies[peer] for copies in self._audited.values() if peer in copies]
-
-    def write_with(self, peer: bytes, x: NDArray[np.float32]) -> None:
-        """Write `peer`'s copies of audited fragments to x, float32[padded], a copy of the state."""
-        for fragment in self.audited_of(peer):
-            _write_fragment(fragment, x)
-
-    def write_without(self, peer: bytes, x: NDArray[np.float32], untrained: NDArray[np.float32]) -> None:
-        """Replace in x what `peer` gave: by another donor's copy if there is one, else by the untrained model's."""
-        for index, copies in self._audited.items():
-            others = [fragment for donor, fragment in copies.items() if donor != peer]
-            if others:
-                _write_fragment(others[0], x)
-            elif copies:
-                self._copy(index, untrained, x)
-        for index, donor in self._donor_of.items():
-            if donor == peer:
-                self._copy(index, untrained, x)
-
-    def _copy(self, index: int, source: NDArray[np.float32], x: NDArray[np.float32]) -> None:
-        first, count = fragment_span(self._n_blocks, index)
-        part = slice(first * BLOCK, (first + count) * BLOCK)
-        x[part] = source[part]
-
-
-def _write_fragment(fragment: Fragment, x: NDArray[np.float32]) -> None:
-    part = slice(fragment.first * BLOCK, (fragment.first + fragment.count) * BLOCK)
-    absmax.dequantise(fragment.x_peaks, fragment.x_levels, x[part])

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.lattice import displacement as displacement  # its place in version 0.4.0
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.ranges import RANGES
 
 Vector = NDArray[np.float32]
 
 
 class Update(NamedTuple):
-    """What an exchange with `peer` adds to blocks, int32[n]: levels, int8[n, BLOCK], times by, float32[n]."""
+    """What an exchange with `peer` adds to blocks, int32[n]: levels, [n, BLOCK], times by, float32[n]."""
 
     peer: bytes
     blocks: NDArray[np.int32]
-    levels: NDArray[np.int8]
+    levels: NDArray[Any]  # int8 or float32, as the codec has them
     by: NDArray[np.float32]
     length: float  # root mean square over the coordinates, before any of it was dropped
 
@@ -42,8 +42,3 @@ class Update(NamedTuple):
     def take_from(self, *vectors: Vector) -> None:
         for vector in vectors:
             vector.reshape(-1, BLOCK)[self.blocks] -= self.change
-
-
-def displacement(codes: NDArray[np.uint8], bits: int, sign: int) -> NDArray[np.float32]:
-    """What one level adds to a block, float32[n]. codes: uint8[n], of the offer. sign: 1 for the responder, else -1."""
-    return (RANGES[codes] * (sign / 2.0**bits)).astype(np.float32)

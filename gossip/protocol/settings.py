@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
@@ -39,6 +39,13 @@ class RunSettings:
     checkpoint_every_s: float = 60.0
     holds_out_own: bool = False  # each node tests the model on samples that only it has
     thresholds: ExchangeConfig = DEFAULTS  # only simulations have others
+
+    def for_codec(self, bits: float) -> RunSettings:
+        """The same for a codec with its own bits per parameter; 0 for one that takes the experiment's.
+
+        The final averaging counts bodies, in which such a codec keeps room for one more bit (codec/compressor.py).
+        """
+        return replace(self, bits=math.ceil(bits), last_bits=math.ceil(bits) + 1) if bits else self
 
     def of_node(self, **own: Any) -> NodeSettings:
         """Returns the settings of one node: these, and the node's `own` fields."""

@@ -14,7 +14,8 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.codec.offer import encode_offer
+from gossip.codec.interface import Codec
+from gossip.codec.lattice import Lattice
 from gossip.data.store import Dataset
 from gossip.errors import SpecError
 from gossip.mixing.mixer import Mixer
@@ -22,7 +23,7 @@ from gossip.models.interface import FlatModel
 from gossip.protocol.exchanging.queueing_delay import stamp
 from gossip.protocol.interface.events import SendPayload
 from gossip.protocol.interface.messages import Header, PayloadKind
-from gossip.sim.lying_mixers import Alie, Dissensus, Fail, Flip, Ipm, Pull, RandomWeights, SpoiledDonor
+from gossip.sim.lying_mixers import Alie, Dissensus, Fail, Flip, Ipm, Pull, RandomWeights, SpoiledDonor, needs_lattice
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimNode
 from gossip.sim.workers import InlineWorkers
@@ -122,7 +123,7 @@ class _FloodingWorkers(InlineWorkers):
         if offer is None:
             return
         mixer.give_up(offer.blocks)  # the answers are dropped
-        body, incarnation = encode_offer(offer, mixer.n_blocks).body, node.node.settings.incarnation
+        body, incarnation = mixer.coder.encode_offer(offer).body, node.node.settings.incarnation
         for peer in list(node.node.links.up):
             header = Header(PayloadKind.OFFER, incarnation, self._next_id, self._trainer.steps, stamp(now))
             node.engine._do([SendPayload(peer, header, body)])
@@ -151,6 +152,13 @@ SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {
 }
 
 
+def check_attack(attack: str, codec: Codec) -> None:
+    """Raises SpecError unless bad members can make this attack with this codec."""
+    possible = [name for name, kind in ATTACKS.items() if isinstance(codec, Lattice) or not needs_lattice(kind)]
+    if attack not in possible:
+        raise SpecError(f"the attack {attack!r} needs the lattice codec; with another, expected {', '.join(possible)}")
+
+
 def bad_workers(
     world: World,
     machine: Machine,
@@ -162,7 +170,8 @@ def bad_workers(
     """The workers of a bad member. new_trainer: takes what to do to the data set. node: the one they work for."""
     trainer = new_trainer(SPOILED_DATA.get(attack, lambda dataset: dataset))
     replica = trainer.replica
-    replica.mixer = ATTACKS[attack](replica.x, int.from_bytes(machine.name.encode()) % 2**32, replica.frozen)
+    seed = int.from_bytes(machine.name.encode()) % 2**32
+    replica.mixer = ATTACKS[attack](replica.x, seed, replica.frozen, None, None, replica.rule.codec)
     if attack == "flood":
         return _FloodingWorkers(world, machine, trainer, every_steps, node)
     return InlineWorkers(world, machine, trainer, every_steps)

@@ -119,7 +119,7 @@ class AuditedWorkers(InlineWorkers):
             super()._do(effect)
             return
         trainer, before = self._trainer, self._trainer.x.copy()
-        counts_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.unreadable.blocks()
+        counts_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.coder.lost_blocks()
         super()._do(effect)
         counts = trainer.replica.mixer.statistics()
         if isinstance(effect, ev.PickBlocks):

@@ -21,12 +21,13 @@ from numpy.typing import NDArray
 
 from gossip.codec.answer import Answer
 from gossip.codec.fragment import Fragment
-from gossip.codec.offer import Offer, Offered
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
+from gossip.codec.lattice import LatticeCoder, displacement
+from gossip.codec.offer import Offer
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
 from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
-from gossip.mixing.update import displacement
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
@@ -49,11 +50,11 @@ class RandomWeights(Mixer):
         sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
         self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
 
-    def offer(self, x: NDArray[np.float32], *given: Any, **named: Any) -> Offer | None:
+    def offer(self, x: NDArray[np.float32], *given: Any, **named: Any) -> AnyOffer | None:
         x[:] = self._weights
         return super().offer(x, *given, **named)
 
-    def respond(self, x: NDArray[np.float32], *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
+    def respond(self, x: NDArray[np.float32], *given: Any, **named: Any) -> tuple[AnyAnswer, MixStatistics]:
         x[:] = self._weights
         return super().respond(x, *given, **named)
 
@@ -69,12 +70,15 @@ class SpoiledDonor(Mixer):
 class _Liar(Mixer):
     """Offers other values than its own, and claims other displacements than it made. Its own model stays honest."""
 
+    coder: LatticeCoder
+
     def offer(self, x: NDArray[np.float32], *given: Any, **named: Any) -> Offer | None:
         offer = super().offer(x, *given, **named)
-        return None if offer is None else self._falsified(x, offer)
+        return self._falsified(x, offer) if isinstance(offer, Offer) else None
 
-    def respond(self, x: NDArray[np.float32], offer: Offer, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
+    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
         answer, statistics = super().respond(x, offer, *given, **named)
+        assert isinstance(answer, Answer)
         most = 2 ** (offer.bits - 1) - 1
         wanted = np.clip(self._levels(x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -most, most)
         return replace(answer, levels=(wanted * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
@@ -82,8 +86,8 @@ class _Liar(Mixer):
     def apply(
         self,
         x: NDArray[np.float32],
-        offered: Offered,
-        answer: Answer,
+        offered: AnyOffered,
+        answer: AnyAnswer,
         momentum: Averaged = None,
         *,
         peer: bytes = b"?",
@@ -108,7 +112,7 @@ class _Liar(Mixer):
     def _widest(self, x: NDArray[np.float32], offer: Offer) -> NDArray[Any]:
         """The widest ranges that a peer with a model like ours accepts."""
         sizes = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
-        return ACCEPTED * np.maximum(np.maximum(self.ranges[offer.blocks], self._range_median), STRAY_SHARE * sizes)
+        return ACCEPTED * np.maximum(np.maximum(self.ranges[offer.blocks], self.coder.median), STRAY_SHARE * sizes)
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         raise NotImplementedError
@@ -119,6 +123,11 @@ class _Liar(Mixer):
         rows: our values of the offer's blocks, which have moved by the honest answer.
         """
         raise NotImplementedError
+
+
+def needs_lattice(kind: type[Mixer]) -> bool:
+    """Whether this mixer falsifies the lattice codec's messages, so that it works with no other."""
+    return issubclass(kind, _Liar)
 
 
 class Flip(_Liar):
@@ -152,7 +161,7 @@ class Fail(Pull):
         offer = super()._falsified(x, offer)
         return offer if self._exchanges_begun % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
 
-    def respond(self, x: NDArray[np.float32], offer: Offer, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
+    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
         answer, statistics = super().respond(x, offer, *given, **named)
         self._exchanges_answered += 1
         if self._exchanges_answered % 3 == 0:
@@ -176,7 +185,7 @@ class _Observer(_Liar):
         self._rng = np.random.default_rng(seed)
         self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `ref` as the present offer found it
 
-    def respond(self, x: NDArray[np.float32], offer: Offer, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
+    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
         self._ref_before = self.ref.reshape(-1, BLOCK)[offer.blocks]
         return super().respond(x, offer, *given, **named)
 

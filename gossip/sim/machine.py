@@ -30,6 +30,7 @@ class Timing:
     # Body sizes in an exchange of the whole model; 0 for bodies of one size. Measured for mnist-mlp: 52,060 and 21,144.
     offer_bytes: int = 0
     answer_bytes: int = 0
+    bits: float = 4  # per parameter in `offer_bytes`
     upload_bytes_per_s: float = math.inf  # the upload cap
     charged: float = 0.0  # times its duration, by which a task of an exchange delays the trainer's next step
 

@@ -31,7 +31,7 @@ from gossip.protocol.interface.messages import Phase
 from gossip.runs import RunFolder
 from gossip.runs.node_result import node_result
 from gossip.runs.result import add_up, keep_best_if_apart, mean_model
-from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers
+from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers, check_attack
 from gossip.sim.conditions import Conditions, Partition
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.routers import Router
@@ -125,6 +125,9 @@ class Simulation:
         console: SimulationConsole,
     ) -> None:
         self.experiment, self.plan, self.console = experiment, plan, console
+        codec = plan.tuning.policy.rule.codec
+        if plan.bad is not None:
+            check_attack(plan.bad.attack, codec)
         warm_up(console.on_warm_up)
         self.workload = WORKLOADS[plan.workload](experiment, plan.tuning.policy)
         if not plan.evaluates_nodes and isinstance(self.workload, Training):
@@ -133,17 +136,20 @@ class Simulation:
         parameters = self.workload.parameters
         step_s = plan.step_s or modelled_step_s(experiment, parameters)
         offer_bytes, answer_bytes = round(OFFER_BYTES * parameters), round(ANSWER_BYTES * parameters)
+        if codec.bits:
+            offer_bytes = answer_bytes = round(codec.bits / 8 * parameters)
         self.pace = Timing(
             step_s,
             EXCHANGE_FIRST_S,
             EXCHANGE_S * parameters,
             offer_bytes=offer_bytes,
             answer_bytes=answer_bytes,
+            bits=codec.bits or 4,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
             charged=EXCHANGE_CHARGED,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
-        self.swarm = SimSwarm(plan.seed, settings, plan.conditions.network())
+        self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
         self.swarm.events_kept = 0  # events.jsonl holds them all
         self.swarm.on_event, self.swarm.on_end = self._record, self._on_end
         console.view.now = self.swarm.world.now

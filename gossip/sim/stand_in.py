@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from gossip.codec.fragment import fragment_count
-from gossip.codec.offer import offer_blocks_max
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 from gossip.sim.machine import Machine
@@ -54,7 +53,7 @@ class StandInWorkers(InlineWorkers):
     def _do(self, effect: ev.Effect) -> None:
         match effect:
             case ev.PickBlocks():
-                most = offer_blocks_max(effect.bits, effect.with_momentum) / self._blocks
+                most = self._trainer.replica.mixer.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
                 effect = replace(effect, fraction=min(effect.fraction, most))
             case ev.ReadFragment():
                 self._fragment = effect.index

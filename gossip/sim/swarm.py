@@ -218,7 +218,7 @@ class SimSwarm:
             seeds=seeds,
             incarnation=incarnation,
             resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_back else None,
-            parameters=2 * pace.offer_bytes,  # 4 bits each
+            parameters=round(8 * pace.offer_bytes / pace.bits),
             upload_bytes_per_s=pace.upload_bytes_per_s,
             chunks=self.chunks,
             keys=replace(keys, unix_s=-offset_s),

@@ -18,10 +18,9 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.body import Encoded
 from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment
-from gossip.codec.offer import Offer, decode_offer, encode_offer
+from gossip.codec.interface import AnyAnswer, AnyOffer
 from gossip.codec.work import Work, encode_work
 from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
@@ -76,7 +75,7 @@ class EffectStages:
         """
         self._trainer = trainer
         self._replica = replica = trainer.replica
-        self._n_blocks = replica.mixer.n_blocks
+        self._n_blocks, self._coder = replica.mixer.n_blocks, replica.mixer.coder
         self._on_part = on_part
         self._save = save
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
@@ -118,30 +117,33 @@ class EffectStages:
     # -- Exchanges -----------------------------------------------------------------------------------
 
     def _pick_blocks(self, effect: ev.PickBlocks) -> list[Stage]:
-        def pick(_: None) -> Offer | None:
+        def pick(_: None) -> AnyOffer | None:
             e = effect
             return self._replica.offer(e.exchange_id, e.fraction, e.skip_in_flight, e.with_momentum, e.bits)
 
-        def encode(offer: Offer | None) -> ev.OfferReady:
-            body = None if offer is None else self._body(encode_offer(offer, self._n_blocks))
+        def encode(offer: AnyOffer | None) -> ev.OfferReady:
+            body = None if offer is None else self._body(self._coder.encode_offer(offer))
             return ev.OfferReady(effect.exchange_id, body)
 
         return [Stage(Where.TRAINER, pick), Stage(Where.CODEC, encode)]
 
     def _respond(self, effect: ev.Respond) -> list[Stage]:
-        def mix(offer: Offer) -> tuple[Answer, MixStatistics]:
-            return self._replica.respond(offer, effect.crossing, effect.with_momentum, effect.peer)
+        def mix(offer: AnyOffer) -> tuple[AnyAnswer, MixStatistics] | ev.PayloadUnreadable:
+            try:
+                return self._replica.respond(offer, effect.crossing, effect.with_momentum, effect.peer)
+            except PeerError as error:  # a codec may need our values to read an offer
+                return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
 
-        def encode(mixed: tuple[Answer, MixStatistics]) -> ev.AnswerReady:
+        def encode(mixed: tuple[AnyAnswer, MixStatistics]) -> ev.AnswerReady:
             answer, statistics = mixed
-            body = self._body(encode_answer(answer))
+            body = self._body(self._coder.encode_answer(answer))
             counts = statistics.blocks, statistics.failed, statistics.momentum_mixed
             averaged = (statistics.blocks - statistics.failed) * BLOCK if statistics.is_followed else 0
             share = min(1.0, averaged / self._replica.frozen.exchanged)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, statistics.relative_distance)
 
         return [
-            self._decode(effect, lambda: decode_offer(effect.body, self._n_blocks, self._replica.frozen.blocks)),
+            self._decode(effect, lambda: self._coder.decode_offer(effect.body, self._replica.frozen.blocks)),
             Stage(Where.TRAINER, mix),
             Stage(Where.CODEC, encode),
         ]
@@ -149,7 +151,7 @@ class EffectStages:
     def _apply(self, effect: ev.Apply) -> list[Stage]:
         exchange_id = effect.header.number
 
-        def mix(answer: Answer) -> ev.Mixed:
+        def mix(answer: AnyAnswer) -> ev.Mixed:
             statistics = self._replica.apply(exchange_id, answer, effect.peer)
             return ev.Mixed(
                 exchange_id,
@@ -159,7 +161,9 @@ class EffectStages:
                 statistics.relative_distance,
             )
 
-        decode = self._decode(effect, lambda: decode_answer(effect.body, self._replica.offered(exchange_id)))
+        decode = self._decode(
+            effect, lambda: self._coder.decode_answer(effect.body, self._replica.offered(exchange_id))
+        )
         return [decode, Stage(Where.TRAINER, mix)]
 
     # -- State ---------------------------------------------------------------------------------------

@@ -16,8 +16,6 @@ import msgspec
 import numpy as np
 import psutil
 
-from gossip.codec.answer import decode_answer, encode_answer
-from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.store import Dataset
 from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
 from gossip.deploy.planning.measured import BUSY, Measured
@@ -192,13 +190,14 @@ def _exchange(
     request = own.replica.offer(number, blocks, False, with_momentum, bits)
     picked_s = time.thread_time() - at
     assert request is not None, "x is finite and nothing is in flight"
-    offer = encode_offer(request, own.replica.mixer.n_blocks).body
-    asked = decode_offer(offer, peer.replica.mixer.n_blocks)
+    coder = own.replica.mixer.coder
+    offer = coder.encode_offer(request).body
+    asked = coder.decode_offer(offer)
     at = time.thread_time()
     reply, _ = peer.replica.respond(asked)
     mixed_s = time.thread_time() - at
-    answer = encode_answer(reply).body
-    taken = decode_answer(answer, own.replica.offered(number))
+    answer = coder.encode_answer(reply).body
+    taken = coder.decode_answer(answer, own.replica.offered(number))
     at = time.thread_time()
     own.replica.apply(number, taken)
     clocks["trainer"] += picked_s + mixed_s + time.thread_time() - at

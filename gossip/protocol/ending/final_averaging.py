@@ -36,7 +36,7 @@ EXCHANGES, EXCHANGES_MAX = 2, 10
 AGREED = 0.03
 FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
 # With random partners a node goes on while this share fails. One block that has run away can cost 14 points, and it is
-# replaced only after three partners have failed to read it (mixing/unreadable_blocks.py).
+# replaced only after three partners have failed to read it (codec/unreadable_blocks.py).
 STRAY_SHARE_MAX = 0.002
 LONELY_S = 1.0  # how long to wait without any partner: members that still seem to be there have left
 OVERDUE_S = 1.0  # and three round trips: then we begin in the partner's turn; it may have no plan, or another one

@@ -38,6 +38,9 @@ DIGEST_BYTES = 16
 HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of the 65,536 bytes of a control message
 NAME_CHARS_MAX = 40  # of the name that a person chooses
 VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
+DEFAULT_RULE, DEFAULT_CODEC = "gossip", "lattice"  # what a node runs that names none, as up to version 0.4.0
+RULE_NAME_CHARS_MAX = 24  # of a rule's or a codec's name: both must fit into a routing id, with the rest of a greeting
+RULE_NAME_FORM = f"1 to {RULE_NAME_CHARS_MAX} letters, digits and '._+-'"
 GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
 NEIGHBOURS_MAX = 32  # in each list of a Neighbours message
 MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
@@ -559,6 +562,12 @@ def is_name(text: str) -> bool:
         return False
     # Characters that are new in Unicode (Cn) are let through: not every member's Python knows them yet.
     return text.isprintable() or not any(unicodedata.category(sign) in ("Cc", "Cf", "Cs", "Zl", "Zp") for sign in text)
+
+
+def is_rule_name(text: object) -> bool:
+    """Whether a rule or a codec may have this name."""
+    is_short = isinstance(text, str) and 0 < len(text) <= RULE_NAME_CHARS_MAX
+    return is_short and _VERSION_CHARS.issuperset(str(text).replace("_", ""))
 
 
 def _require_probe(number: int, updates: tuple[Update, ...]) -> None:

@@ -9,9 +9,9 @@ import pytest
 
 from gossip.codec.answer import Answer, Copies, decode_answer, encode_answer
 from gossip.codec.offer import Offer, decode_offer, encode_offer
+from gossip.codec.unreadable_blocks import LOST_AFTER
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import Mixer, MixStatistics
-from gossip.mixing.unreadable_blocks import LOST_AFTER
 
 BLOCKS, STRAYED = 8, 3
 HERE = slice(STRAYED * BLOCK, (STRAYED + 1) * BLOCK)
@@ -62,12 +62,12 @@ def test_a_strayed_block_comes_back_from_whoever_is_asked_next() -> None:
     before = [node.x[HERE].copy() for node in others]
     for peer in others[:LOST_AFTER]:
         one.ask(peer)
-    assert one.mixer.unreadable.blocks().tolist() == [STRAYED] and np.abs(one.x[HERE]).max() > 5
+    assert one.mixer.coder.lost_blocks().tolist() == [STRAYED] and np.abs(one.x[HERE]).max() > 5
     mixed = one.ask(others[0])
     assert mixed.taken == (STRAYED,) and mixed.failed == 0
     assert np.abs(one.x[HERE] - others[0].x[HERE]).max() < np.abs(others[0].x[HERE]).max() / 250
     assert all(np.abs(node.x[HERE] - then).max() < 0.1 for node, then in zip(others, before, strict=True))
-    assert one.ask(others[1]).failed == 0 and not one.mixer.unreadable.blocks().size
+    assert one.ask(others[1]).failed == 0 and not one.mixer.coder.lost_blocks().size
 
 
 def test_two_that_share_a_strayed_block_do_not_hide_it_from_each_other() -> None:
@@ -87,7 +87,7 @@ def test_who_has_lost_it_too_has_nothing_to_give() -> None:
     for peer in rest:
         one.ask(peer)
         other.ask(peer)
-    assert one.ask(other).taken == () and not one.mixer.unreadable.blocks().size
+    assert one.ask(other).taken == () and not one.mixer.coder.lost_blocks().size
     for peer in rest:
         one.ask(peer)
     assert one.ask(rest[0]).taken == (STRAYED,)
@@ -131,4 +131,4 @@ def test_offers_of_others_never_make_a_block_lost() -> None:
         request = liar.mixer.offer(liar.x, 1.0, False)
         assert request is not None
         one.mixer.respond(one.x, replace(request, checks=request.checks + np.uint16(1)))
-    assert not one.mixer.unreadable.blocks().size
+    assert not one.mixer.coder.lost_blocks().size

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.answer import Answer, Copies
+from gossip.codec.fragment import quantised
 from gossip.codec.offer import LOST_MAX, Offer
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
@@ -59,6 +60,8 @@ class UnreadableBlocks:
 
     def blocks(self) -> NDArray[np.int64]:
         """Lost blocks to ask for in the next offer: int64[at most LOST_MAX], ascending."""
+        if not np.count_nonzero(self._failed_by):
+            return np.zeros(0, np.int64)
         return self._is_lost(slice(None)).nonzero()[0][:LOST_MAX]
 
     def copies(self, x: NDArray[np.float32], offer: Offer) -> Copies | None:
@@ -98,10 +101,3 @@ class UnreadableBlocks:
             vector.reshape(-1, BLOCK)[blocks[places]] = values.reshape(-1, BLOCK)[is_taken]
         ranges[blocks[places]] = RANGES[answer.range_codes[places]]
         return places
-
-
-def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
-    """(peaks, levels) of whole blocks in 8 bits. No other thread may change x, or a number could outgrow its peak."""
-    peaks, levels = np.empty(x.size // BLOCK, np.float32), np.empty(x.size, np.int8)
-    absmax.quantise(x, peaks, levels)
-    return peaks, levels

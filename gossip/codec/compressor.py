@@ -1,0 +1,252 @@
+"""Makes a codec of three pure NumPy functions. `Float32` is the reference; examples/compressor.py has another.
+
+    offer:   codec's name, block bitmap, length, payload, [momentum]
+    answer:  codec's name, failed bitmap, dropped bitmap, length, payload, [momentum]
+
+The dropped bitmap has a bit per coordinate, set where the responder has not kept the update. So the defence and
+crossing offers need nothing from the compressor. It is mostly zeros, which lz4 shrinks 250 times.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.codec.bits import pack_bits, take_bits
+from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
+from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
+from gossip.codec.momentum import MOMENTUM_BLOCK_BYTES, Momentum, momentum_parts, take_momentum
+from gossip.codec.offer import BYTES_FOR_BLOCKS, blocks_part, take_blocks
+from gossip.errors import PeerError, SpecError
+from gossip.kernels import exchange
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.protocol.interface.messages import DEFAULT_CODEC, RULE_NAME_FORM, is_rule_name
+
+Rows = NDArray[np.float32]  # [blocks, BLOCK]
+
+BITS_MAX = 64
+SPARE_BYTES = 64  # that a payload may have beyond its `bits`, for a seed or a header
+# A block is refused if its update exceeds this multiple of its largest value, or of 1 if that is more. The defence
+# takes an update back by subtracting it, and after a much larger one float32 would have lost the values themselves.
+UPDATE_MULTIPLE_MAX = 64.0
+
+
+class Compressor(Codec):
+    """A codec without state. Set `name` and `bits`, and write `offer`, `answer` and `apply`.
+
+    name: 1 to 24 letters, digits and "._+-". Change it with every change of the format.
+    bits: per parameter in an offer or an answer, at most. Each may have 64 bytes more.
+
+    `values` is a finite float32[blocks, 256] that may be overwritten. An exception on a peer's bytes rejects that
+    message, and so does an update that is not finite. Several threads may call these methods at once.
+    """
+
+    @abstractmethod
+    def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
+        """Describe the offerer's values."""
+
+    @abstractmethod
+    def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
+        """Describe the update: about (the offerer's values - the responder's `values`) / 2.
+
+        What is left out stays a difference between the models for later exchanges, so no error feedback is needed.
+        """
+
+    @abstractmethod
+    def apply(self, answer: bytes, blocks: int) -> Rows:
+        """The update in an answer, [blocks, 256], the same on every machine.
+
+        Both sides call this with the same bytes. The responder adds the result, and the offerer subtracts it.
+        """
+
+    def coder(self, ref: Vector, seed: int) -> Coder:
+        """Raises SpecError unless a trial exchange works: in a swarm, a mistake here would look like a bad peer."""
+        kind, name = type(self).__name__, getattr(self, "name", None)
+        if not is_rule_name(name) or name == DEFAULT_CODEC:
+            raise SpecError(f"{kind}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
+        if not isinstance(self.bits, int | float) or not 0 < self.bits <= BITS_MAX:
+            raise SpecError(
+                f"{kind}.bits = {self.bits!r}: expected the bits per parameter, above 0 and up to {BITS_MAX}"
+            )
+        x = np.random.default_rng(0).standard_normal(8 * BLOCK, np.float32)
+        x[-BLOCK:] = 0.0
+        trial = _Coder(self, x.copy(), 0)
+        offer = trial.offer(x * np.float32(1.01), np.arange(8, dtype=np.int32), 0, None)
+        try:
+            applied = trial.respond(x, offer, np.zeros(8, np.bool_))
+            again = trial.decode_answer(
+                trial.encode_answer(trial.answer(x, offer, applied, None, b"")).body, offer.offered
+            )
+        except PeerError as error:
+            why = f"{kind} fails in a trial exchange of random numbers and a block of zeros: {error.__cause__!r}"
+            raise SpecError(why) from error
+        if not np.array_equal(again.update, applied.levels):
+            raise SpecError(f"{kind}.apply gave two updates for one answer; put any seed into the answer")
+        return _Coder(self, ref, seed)
+
+
+class Float32(Compressor):
+    """No compression: both sides end at their mean."""
+
+    name, bits = "float32", 32
+
+    def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
+        return values.astype("<f4").tobytes()
+
+    def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
+        theirs = np.frombuffer(offer, "<f4").reshape(values.shape)
+        return ((theirs - values) / 2).astype("<f4").tobytes()
+
+    def apply(self, answer: bytes, blocks: int) -> Rows:
+        return np.frombuffer(answer, "<f4").reshape(blocks, BLOCK)
+
+
+class _Offered(NamedTuple):
+    blocks: Blocks
+    with_momentum: bool
+
+
+class _Offer(NamedTuple):
+    blocks: Blocks
+    payload: bytes
+    momentum: Momentum | None
+
+    @property
+    def offered(self) -> _Offered:
+        return _Offered(self.blocks, self.momentum is not None)
+
+
+class _Answer(NamedTuple):
+    failed: Mask  # bool[n]
+    dropped: Mask  # bool[n, BLOCK]
+    payload: bytes
+    momentum: Momentum | None
+    update: Rows  # what the responder has added; not sent
+
+
+class _Coder(Coder):
+    """Frames a compressor's payloads, checks what it makes of a peer's, and moves x."""
+
+    def __init__(self, codec: Compressor, ref: Vector, seed: int) -> None:
+        self._codec, self._ref, self._n_blocks = codec, ref, ref.size // BLOCK
+        self._block_bytes = math.ceil(codec.bits * BLOCK / 8)
+        self._rng = np.random.default_rng([seed, 1])
+
+    def blocks_max(self, bits: int, with_momentum: bool) -> int:
+        each = self._block_bytes + BLOCK // 8 + with_momentum * MOMENTUM_BLOCK_BYTES
+        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // each  # twice: for the name too
+
+    def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
+        exchange.measure(x, self._ref, np.zeros_like(drift), drift, blocks)
+
+    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> _Offer:
+        payload = self._codec.offer(x.reshape(-1, BLOCK)[blocks], self._rng)
+        return _Offer(blocks, self._checked("offer", payload, blocks.size), momentum)
+
+    def respond(self, x: Vector, offer: _Offer, unmoved: Mask) -> Applied:
+        values = x.reshape(-1, BLOCK)[offer.blocks]
+        failed = ~(np.abs(values).max(1) <= MAGNITUDE_MAX)
+        values[failed] = 0.0
+        with self._reading():
+            payload = self._checked("answer", self._codec.answer(offer.payload, values, self._rng), len(values))
+        update = self._update_in(payload, len(values))
+        return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(notes=(payload, update))
+
+    def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: Momentum | None, peer: bytes) -> _Answer:
+        payload, update = applied.notes
+        dropped = applied.levels != update
+        dropped[~applied.levels.any(1)] = True  # whole blocks compress better
+        return _Answer(applied.failed, dropped, payload, momentum, applied.levels)
+
+    def apply(self, x: Vector, offered: _Offered, answer: _Answer) -> Applied:
+        return self._add(x, offered.blocks, -answer.update, answer.failed, answer.failed)
+
+    def _add(self, x: Vector, blocks: Blocks, update: Rows, failed: Mask, unmoved: Mask) -> Applied:
+        """x += update and ref = x in the blocks that do not fail. `update` becomes what was added."""
+        values = x.reshape(-1, BLOCK)[blocks]
+        peaks = np.abs(values).max(1)
+        refused = ~failed & (np.abs(update).max(1) > UPDATE_MULTIPLE_MAX * np.maximum(peaks, 1.0, dtype=np.float64))
+        failed = failed | refused | ~(np.abs(values + update).max(1) <= MAGNITUDE_MAX)
+        values, gap_squares = values[~failed], 4 * _squares(update[~failed])
+        update[failed | unmoved] = 0.0
+        mixed = blocks[~failed]
+        x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
+        sums = int(failed.sum()), int(refused.sum()), gap_squares, _squares(values), _squares(update)
+        return Applied(update, np.ones(blocks.size, np.float32), failed, None, *sums)
+
+    def _update_in(self, payload: bytes, n: int) -> Rows:
+        with self._reading():
+            update = np.array(self._codec.apply(payload, n), np.float32, order="C")
+            if update.shape != (n, BLOCK):
+                raise ValueError(f"an update of shape {update.shape}, expected {(n, BLOCK)}")
+            if not np.abs(update).max() <= MAGNITUDE_MAX:
+                raise ValueError(f"an update that is not finite, or above {MAGNITUDE_MAX:.0f}")
+        return update
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Whatever a compressor raises on a peer's bytes becomes a PeerError."""
+        try:
+            with np.errstate(all="ignore"):
+                yield
+        except Exception as error:
+            raise malformed(f"codec {self._codec.name}: {error!r:.200}") from error
+
+    def _checked(self, method: str, payload: bytes, n: int) -> bytes:
+        if isinstance(payload, bytes) and len(payload) <= self._bytes_max(n):
+            return payload
+        given = f"{len(payload)} bytes" if isinstance(payload, bytes) else type(payload).__name__
+        raise SpecError(
+            f"{type(self._codec).__name__}.{method} returned {given} for {n} blocks: expected bytes, at most "
+            f"{self._bytes_max(n)} with bits = {self._codec.bits}"
+        )
+
+    def _bytes_max(self, n: int) -> int:
+        return n * self._block_bytes + SPARE_BYTES
+
+    # -- Bodies --------------------------------------------------------------------------------------
+
+    def encode_offer(self, offer: _Offer) -> Encoded:
+        return self._body(offer, blocks_part(offer.blocks, self._n_blocks))
+
+    def encode_answer(self, answer: _Answer) -> Encoded:
+        failed, dropped = pack_bits(answer.failed), pack_bits(answer.dropped)
+        return self._body(answer, Part("failed_bitmap", failed), Part("dropped_bitmap", dropped))
+
+    def _body(self, message: _Offer | _Answer, *bitmaps: Part) -> Encoded:
+        payload = Part("length", len(message.payload).to_bytes(4, "little")), Part("payload", message.payload)
+        return join(*name_parts(self._codec.name), *bitmaps, *payload, *momentum_parts(message.momentum))
+
+    def decode_offer(self, body: bytes, closed: Mask | None = None) -> _Offer:
+        reader = Reader(body).of_codec(self._codec.name)
+        blocks = take_blocks(reader, self._n_blocks, self.blocks_max(0, False), closed)
+        payload, momentum = self._take_payload(reader, blocks.size), take_momentum(reader, blocks.size)
+        reader.end()
+        if blocks.size > self.blocks_max(0, momentum is not None):
+            raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
+        return _Offer(blocks, payload, momentum)
+
+    def decode_answer(self, body: bytes, offered: _Offered) -> _Answer:
+        reader, n = Reader(body).of_codec(self._codec.name), offered.blocks.size
+        failed = take_bits(reader, "failed_bitmap", n)
+        dropped = take_bits(reader, "dropped_bitmap", n * BLOCK).reshape(n, BLOCK)
+        payload = self._take_payload(reader, n)
+        momentum = take_momentum(reader, n - int(failed.sum())) if offered.with_momentum else None
+        reader.end()
+        return _Answer(failed, dropped, payload, momentum, self._update_in(payload, n) * ~dropped)
+
+    def _take_payload(self, reader: Reader, n: int) -> bytes:
+        length = int.from_bytes(reader.take("length", 4), "little")
+        if length > self._bytes_max(n):
+            raise malformed(f"a payload of {length} bytes for {n} blocks, expected at most {self._bytes_max(n)}")
+        return bytes(reader.take("payload", length))
+
+
+def _squares(values: Rows) -> float:
+    return float(np.square(values).sum())
