@@ -36,6 +36,7 @@ from gossip.util.limits import available_cores
 from gossip.util.overrides import parse_overrides, with_overrides
 
 NON_IID = "dirichlet(0.3)"
+DELETED = "no longer exists"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,24 +86,25 @@ def _trust(*scenarios: str, **off: Any) -> Heuristic:
     return Heuristic({f"policy.trust.{name}": value for name, value in off.items()}, scenarios)
 
 
-HEURISTICS = {
+# None: the heuristic was deleted, and its name is still accepted. Two that share a setting are switched off together.
+HEURISTICS: dict[str, Heuristic | None] = {
     "defence": _trust(*ATTACKED, enabled=False),
     "long-updates": _trust(*ATTACKED, length_ratio_max=inf),
-    "loss-jump": _trust(*ATTACKED, loss_jump_from_steps=inf),
+    "loss-jump": _trust(*ATTACKED, loss_jump_sigmas=inf),
     "wide-trials": _trust(*ATTACKED, wide_share=inf),
-    "ignoring": _trust(*ATTACKED, ignored_first=0),
+    "ignoring": _trust(*ATTACKED, probation=0),
     "steady-harm": _trust(*ATTACKED, harm_sigmas=(inf, inf)),
     "persistence": _trust(*ATTACKED, persistence=(inf, inf)),
-    "persistence-ratio": _trust(*ATTACKED, "one-class", persistence_ratio_max=1.0),
+    "persistence-ratio": _trust(*ATTACKED, "one-class", ordinary_ratio=1.0),
     "helpful-peers": _trust(*ATTACKED, "one-class", helpful_cosine=-1.0),
     "same-loss": _trust(*ATTACKED, same_loss_share=0.0),
-    "proven-peers": _trust(*ATTACKED, proven_from=inf),
-    "new-peer-trials": _trust("new-keys", new_peer_trials=0),
+    "proven-peers": None,
+    "new-peer-trials": _trust("new-keys", probation=0),
     "oldest-peers": _trust("new-keys", baseline_peers=256),
     "few-peers": _trust("four-nodes", peers_min=1),
     "offer-rate": Heuristic({"exchange.credit.share_max": 1e9}, ["flood"]),
-    "offer-size": Heuristic({"exchange.credit.size_max": inf}, ["flood"]),
-    "backoff": Heuristic({"exchange.deadlines.backoff_first_s": 0.0}, ["flood"]),
+    "offer-size": Heuristic({"exchange.credit.share_max": 1e9}, ["flood"]),
+    "backoff": Heuristic({"exchange.deadlines.backoff_max_s": 0.0}, ["flood"]),
     "slow-peers": Heuristic({"exchange.pace.slow_periods": inf}),
     "momentum": Heuristic({"exchange.pace.momentum_steps_max": 0}),
     "alarm": Heuristic({"exchange.density.alarm": 1.0}, ["32-nodes"]),
@@ -167,7 +169,7 @@ def line_of(row: Mapping[str, Any]) -> str:
 
 
 def main() -> None:
-    switches = "\n".join(f"  {name:18} {dict(each.off)}" for name, each in HEURISTICS.items())
+    switches = "\n".join(f"  {name:18} {dict(each.off) if each else DELETED}" for name, each in HEURISTICS.items())
     epilog = f"heuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}"
     parser = argparse.ArgumentParser(
         description=__doc__, epilog=epilog, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -181,13 +183,17 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, metavar="FILE", help="of finished runs")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    chosen = {name: HEURISTICS[name] for name in options.heuristics}
+    chosen = {name: each for name in options.heuristics if (each := HEURISTICS[name])}
     if options.set:
         try:
             chosen = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}
             with_overrides(SHIPPED, chosen["--set"].off)
         except GossipError as error:
             parser.error(str(error))
+    else:
+        for name in options.heuristics:
+            if name not in chosen:
+                print(f"{name:18} {DELETED}", file=sys.stderr if options.json else sys.stdout)
 
     def pair(name: str, scenario: str, seed: int) -> list[Run]:
         return [Run(json.dumps(each), scenario, seed, options.steps, options.model) for each in ({}, chosen[name].off)]

@@ -18,19 +18,19 @@ class TrustConfig:
     """How far a peer's updates are followed: trust.py. Counts are of updates, unless the name says otherwise."""
 
     enabled: bool = True  # False follows every peer: it saves some CPU time, and one bad member can spoil the run
-
-    # -- Whom peers are compared with --
-
     # Peers that must be known before any is compared with the others. Among fewer, a peer with non-IID data looks
     # harmful: four members with three digits each would end 2 points lower. More leaves small swarms undefended.
     peers_min: int = 4
     # The longest-known peers, so many of them, set the baseline. More gives new keys a say in it; fewer lets a few bad
     # neighbours be its majority.
     baseline_peers: int = 13
-    # Updates by others after which a silent peer leaves the baseline. Lower drops slow peers; higher keeps stale ones.
-    baseline_timeout: int = 100
-    # Updates between two computations of the baseline, which costs more than judging one update. Higher lags behind.
-    baseline_every: int = 16
+    # Observations before anything is concluded from them. Vectors, which are soon out of date, are averaged over as
+    # many. Fewer judge by chance; more give a bad peer more free updates.
+    known_from: int = 4
+    memory: int = 20  # observations over which numbers are averaged; fewer find out sooner, and less surely
+    # Up to this multiple of the baseline, length and persistence are ordinary: with one class each, honest peers have a
+    # persistence of 0.1 to 0.24. Higher gives attackers more room.
+    ordinary_ratio: float = 1.5
 
     # -- Trials: the loss on common samples with an update and without it --
 
@@ -40,82 +40,39 @@ class TrustConfig:
     # A jump of the loss on our own batch by so many standard deviations has the updates since the last step tried.
     # Lower costs trials for ordinary hard batches; higher misses harmful updates of ordinary length.
     loss_jump_sigmas: float = 5.0
-    loss_jump_from_steps: int = 10  # until the deviation is known; fewer gives false alarms, more a blind start
-    own_loss_weight: float = 0.05  # of the newest batch in that mean; higher follows faster, and is noisier
     # A doubted peer's update is tried if it covers this share of the model, as in the final averaging: there any
     # gradient says that averaging helps, and no step is left to repair harm. Lower costs more trials.
     wide_share: float = 0.25
-    # A peer counts as new if it appears after so many updates by all, and its first updates are tried. Otherwise an
-    # ignored peer could return under a new key. More trials cost CPU time at every join.
-    new_peer_after: int = 200
-    new_peer_trials: int = 3
     trial_samples: int = 128  # fewer are faster, but by two dozen samples honest members seem to do harm
-    # An update is reverted if it raises the loss above the first number times the loss, plus the second. Lower reverts
-    # honest non-IID updates; higher admits more harm per update. The wider one holds until `peers_min` are known.
-    loss_tolerance: tuple[float, float] = (1.05, 0.005)
-    loss_tolerance_few_peers: tuple[float, float] = (1.5, 1.0)
-    # Updates of a peer that are ignored after a reverted one, doubling with each further one up to the maximum. More
-    # saves trials of a bad peer, and costs an honest one more after a false alarm.
-    ignored_first: int = 4
-    ignored_max: int = 4096
+    # An update is reverted if it raises the loss by more than the first number times the loss, plus the second. Lower
+    # reverts honest non-IID updates; higher admits more harm per update.
+    loss_tolerance: tuple[float, float] = (0.05, 0.005)
+    # The same until `peers_min` are known. A peer is reported if its model's loss steadily exceeds ours by this share:
+    # a member that has just joined lags behind by 0.1 to 0.2, and one with wrong labels by 0.5 to 0.8.
+    gross_harm: tuple[float, float] = (0.35, 1.0)
+    # Updates that are ignored after a reverted one, doubling each time. As many of a new key's are tried, since an
+    # ignored peer may return under one. More costs an honest peer more after a false alarm, and trials at every join.
+    probation: int = 4
 
-    # -- Steady harm: the first-order effect of a peer's updates on the loss --
+    # -- A peer's record: its effect on the loss, and its persistence (the cosine between its updates) --
 
-    # Steps between two gradients on common samples, and steps at the start that each have one. With 64 they take 1.6 %
-    # of the steps' time; rarer ones are staler.
-    gradient_every_steps: int = 64
-    gradients_at_start: int = 2
-    gradient_weight: float = 0.25  # of the newest gradient in their mean; higher is fresher, and noisier
-    effect_weight: float = 0.03  # of a peer's newest update in its mean effect; higher finds out sooner, less surely
-    effect_known_from: int = 6  # fewer judges by chance; more gives a bad peer more free updates
-    # By how many standard errors a peer's mean effect may exceed both 0 and the median peer's. In 1,500 steps of eight
-    # honest nodes the worst pair reached 3.2 with IID data, and 0.5 with Dirichlet(0.3). The median alone is no
-    # measure: nodes with non-IID data lower the loss by such different amounts that some were 8 above it.
-    harm_sigmas: Band = (2.5, 4.5)
-
-    # -- Persistence: the cosine between a peer's update and its earlier ones --
-
-    direction_weight: float = 0.3  # of the newest update in a peer's mean direction; lower remembers longer
-    cosine_weight: float = 0.1  # of the newest cosine in its mean; higher reacts sooner, and is noisier
-    persistence_known_from: int = 3  # fewer judges by chance
-    # Excess over the baseline's persistence. Of sixteen nodes, most honest ones are within 0.03; those with wrong
-    # labels reach 0.1, and those that shift all weights 0.25.
+    gradient_every_steps: int = 64  # on common samples; that takes 1.6 % of the steps' time, and rarer ones are staler
+    # By how many standard errors a peer's mean effect may exceed both 0 and the median peer's. The median alone is no
+    # measure: nodes with non-IID data lower the loss by very different amounts. Lower doubts honest IID peers.
+    harm_sigmas: Band = (2.5, 4.0)
+    # Excess over ordinary persistence. Of sixteen nodes, most honest ones are within 0.03; those with wrong labels
+    # reach 0.1, and those that shift all weights 0.25.
     persistence: Band = (0.06, 0.1)
-    # This multiple of the baseline's persistence is no excess: with one class each, honest peers have 0.1 to 0.24.
-    # Higher gives attackers more room where data are non-IID.
-    persistence_ratio_max: float = 1.5
+    report_persistence: float = 0.3  # with this and a reverted update a peer is reported; one that pulls has 0.4 to 0.6
     # A persistent peer is followed less by this excess of its cosine with fresh gradients over the baseline's. Honest
     # peers are within 0.03.
     unhelpful: Band = (0.01, 0.035)
     # A peer whose cosine with fresh gradients is below this is followed, however much more others help: by old
     # gradients, a fast member with a class of its own may seem to do harm. Closer to 0 clears attackers too.
     helpful_cosine: float = -0.04
-    # A doubted peer's first updates each get a fresh gradient, then one in so many. Each costs a step.
-    checks_at_first: int = 4
-    check_every: int = 6
-    doubt_min: float = 0.25  # 0 to 1; less doubt is not worth a fresh gradient, and the peer is followed in full
-
-    # -- Exemptions from the last two rules --
-
-    # A peer is exempt if its model's loss seems within this share of ours, and its updates are at most that many times
-    # as long as the baseline. Honest members on a small table differ by 0.01 to 0.1. Higher exempts subtle attackers.
+    # A peer with updates of ordinary length is followed if its model's loss seems within this share of ours. Honest
+    # members on a small table differ by 0.01 to 0.1. Higher exempts subtle attackers.
     same_loss_share: float = 0.1
-    ordinary_length_ratio: float = 1.5
-    # After so many updates without doubt only one in so many is judged, which saves CPU time and finds out later. The
-    # peer's excess persistence must be below the last number: without that, five of sixteen members with wrong labels
-    # cost 3 points more with Dirichlet(0.3).
-    proven_from: int = 12
-    proven_judged_every: int = 3
-    proven_persistence_max: float = 0.02
-
-    # -- When a peer is reported as harmful. Lower values report sooner, and honest members more often. --
-
-    report_strikes: int = 4  # reverted updates, less those that passed a trial since
-    report_from: int = 25  # judged updates before either of the next two counts
-    report_persistence: float = 0.3  # with which one strike is enough; a peer that pulls one way has 0.4 to 0.6
-    # For steady harm, the share by which its model's loss must seem to exceed ours. A member that has just joined lags
-    # behind by 0.1 to 0.2; with wrong labels it is 0.5 to 0.8.
-    report_loss_share: float = 0.35
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,11 +26,11 @@ class MeanCosine:
     value: float = 0.0
     count: int = 0
 
-    def add(self, product: float, squares: float, weight: float) -> None:
+    def add(self, product: float, squares: float, memory: int) -> None:
         """Add the cosine of two vectors, from their product and the product of their squared lengths."""
         if 0.0 < squares < math.inf:
             self.count += 1
-            self.value += max(weight, 1 / (self.count + self.prior)) * (product / math.sqrt(squares) - self.value)
+            self.value += (product / math.sqrt(squares) - self.value) / min(memory, self.count + self.prior)
 
 
 @dataclass(slots=True)
@@ -41,7 +41,6 @@ class PeerStats:
     seen_at: int = 0  # the count of all peers' updates at its last one
     length: float = 0.0  # of its last update, before any of it was dropped
     is_suspect: bool = False  # its last update has to be tried
-    is_proven: bool = False  # it has made many updates, and there was no doubt at the last one that was judged
     updates: int = 0  # that were judged
     effect: float = 0.0  # mean and variance of what its updates add to the loss, as a share of the loss
     variance: float = 0.0
@@ -59,23 +58,18 @@ class PeerStats:
         if self.direction is None:
             self.direction = np.zeros_like(gradient[::stride, ::WATCHED_EVERY])
         effect, squares, again, both = judge(
-            gradient, self.direction, stride, config.direction_weight, update.blocks, update.levels, update.by
+            gradient, self.direction, stride, 1 / config.known_from, update.blocks, update.levels, update.by
         )
         self.updates += 1
-        weight = max(config.effect_weight, 1 / self.updates)
+        weight = 1 / min(config.memory, self.updates)
         self.effect, self.variance = smoothed(self.effect, self.variance, effect, weight)
         self.share += weight * (len(update.blocks) / len(gradient) - self.share)
-        self.uphill.add(effect, squares, config.cosine_weight)
-        self.persistence.add(again, both, config.cosine_weight)
+        self.uphill.add(effect, squares, config.memory)
+        self.persistence.add(again, both, config.memory)
 
     def state(self) -> dict[str, Any]:
         """As plain JSON, without `direction`. Numbers that are not finite become 0, since JSON has none."""
         return _finite(msgspec.to_builtins(replace(self, direction=None)))
-
-    @classmethod
-    def restored(cls, state: dict[str, Any]) -> PeerStats:
-        """From `state`. Raises ValueError where it is of another form."""
-        return msgspec.convert(state, cls)
 
 
 def _finite(value: Any) -> Any:
@@ -101,7 +95,7 @@ class PeerBaseline:
         known = sorted(each.persistence.value for each in peers if each.persistence.count)
         persistence = known[len(known) // 3] if len(known) >= config.peers_min else None
         uphill = median_low(each.uphill.value for each in peers)
-        judged = [each for each in peers if each.updates >= config.effect_known_from]
+        judged = [each for each in peers if each.updates >= config.known_from]
         if len(judged) < config.peers_min:
             return cls(length, persistence, uphill=uphill)
         effect, variance = median_low(each.effect for each in judged), median_low(each.variance for each in judged)

@@ -142,7 +142,7 @@ class ExchangePolicy(Policy):
     def wants_gradient(self, steps: int, given: int) -> bool:
         """Whether `trust.on_gradient` is due after so many steps, when so many were found on these common samples."""
         config = self.config.trust
-        return config.enabled and (steps % config.gradient_every_steps == 0 or given < config.gradients_at_start)
+        return config.enabled and (steps % config.gradient_every_steps == 0 or given < config.known_from)
 
     def on_new_state(self) -> None:
         """Training begins or goes on, perhaps with another x."""

@@ -17,7 +17,7 @@ The baseline is the median over the peers that we have known longest. So new key
 a bad minority cannot shift it. Without common samples (common_samples.py) a long update is cut, and that is all.
 
 To add a rule, put its thresholds into `TrustConfig` and what it remembers into `PeerStats`. Then have it mark updates
-in `_is_suspect`, or lower the share in `_doubt_about` and `_trust_in`. Give it a row in analysis/ablation.py.
+as suspect in `share_of`, or lower the share in `_share_by_record`. Give it a row in analysis/ablation.py.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK
@@ -57,6 +58,8 @@ class Trust:
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
         self._baseline = PeerBaseline()
         self._updates = 0  # of all peers
+        # Updates that the baseline remembers. A peer that is silent so long leaves it; one that appears later is new.
+        self._horizon = config.memory * config.baseline_peers
         self._gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
         self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0
@@ -76,14 +79,14 @@ class Trust:
 
     def _is_hostile(self, peer: PeerStats) -> bool:
         config = self._config
-        if peer.strikes >= config.report_strikes:
+        if peer.strikes >= config.known_from:
             return True
-        if peer.updates < config.report_from or self._trust_in(peer):
+        if peer.updates < config.memory or self._trust_in(peer):
             return False
         if peer.strikes > 0 and peer.persistence.value > config.report_persistence:
             return True
         # An update goes half of the way to the peer's model, in a share of the blocks.
-        return self._harm_of(peer) == 1.0 and 2 * peer.effect > config.report_loss_share * peer.share
+        return self._harm_of(peer) == 1.0 and 2 * peer.effect > config.gross_harm[0] * peer.share
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 
@@ -98,9 +101,9 @@ class Trust:
         A peer is part of the baseline again from its next update: the length of its last one may be long out of date.
         """
         updates = int(state["updates"])
-        peers = {bytes.fromhex(key): PeerStats.restored(peer) for key, peer in state["peers"][:PEERS_MAX]}
+        peers = {bytes.fromhex(key): msgspec.convert(peer, PeerStats) for key, peer in state["peers"][:PEERS_MAX]}
         for peer in peers.values():
-            peer.seen_at = min(peer.seen_at, updates - self._config.baseline_timeout)
+            peer.seen_at = min(peer.seen_at, updates - self._horizon)
         self._peers, self._updates, self._baseline = peers, updates, PeerBaseline()
 
     # -- Our own steps -------------------------------------------------------------------------------
@@ -111,20 +114,20 @@ class Trust:
             return
         if self._gradient is None:
             self._gradient = np.zeros_like(gradient).reshape(-1, BLOCK)
-        approach(self._gradient.ravel(), gradient, 1 / max(loss, 1e-6), self._config.gradient_weight)
+        approach(self._gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """Take the loss of our next batch. Returns whether updates since the last one were reverted because of it."""
         config = self._config
         is_usual = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
-        recent = () if is_usual or self._steps < config.loss_jump_from_steps else reversed(self._since_step)
+        recent = () if is_usual or self._steps < config.known_from else reversed(self._since_step)
         reverted = sum(self._fails_trial(update, vectors) for update in recent)
         self._since_step.clear()
         self.reverted_late += reverted
         if reverted:
             return True
         self._steps += 1
-        weight = max(config.own_loss_weight, 1 / self._steps)
+        weight = 1 / min(config.memory, self._steps)
         self._own_loss, self._own_variance = smoothed(self._own_loss, self._own_variance, loss, weight)
         return False
 
@@ -145,11 +148,8 @@ class Trust:
         if self._common_loss is None and not (length := update.length):
             return 1.0
         peer, usual_length = self._record(update.peer, length)
-        peer.is_suspect = self._is_suspect(peer, usual_length)
-        is_ordinary = length <= config.ordinary_length_ratio * usual_length and not peer.is_suspect
-        if is_ordinary and peer.is_proven and self._updates % config.proven_judged_every:
-            return 1.0
-        peer.on_trial, peer.is_proven = max(0, peer.on_trial - 1), False
+        peer.is_suspect = length > config.length_ratio_max * usual_length or peer.strikes > 0 or peer.on_trial > 0
+        peer.on_trial = max(0, peer.on_trial - 1)
         if self._gradient is not None:
             peer.add(update, self._gradient, config)
         if peer.ignored:
@@ -175,23 +175,19 @@ class Trust:
         """Count an update. Returns its peer, and the usual length: with a single peer, that of its previous update."""
         config, peer = self._config, self._peers.get(key)
         is_long = length > config.length_ratio_max * self._baseline.length
-        is_due = peer is None or is_long or self._updates % config.baseline_every == 0
+        is_due = peer is None or is_long or self._updates % config.memory == 0
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].seen_at)]
-            is_new = self._updates >= config.new_peer_after
-            peer = self._peers[key] = PeerStats(on_trial=config.new_peer_trials if is_new else 0)
+            peer = self._peers[key] = PeerStats(on_trial=config.probation if self._updates >= self._horizon else 0)
         self._updates = peer.seen_at = self._updates + 1
         before, peer.length = peer.length, length
         if is_due:
-            active = [each for each in self._peers.values() if each.seen_at > self._updates - config.baseline_timeout]
+            active = [each for each in self._peers.values() if each.seen_at > self._updates - self._horizon]
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
         return peer, self._baseline.length if len(self._peers) > 1 else before
 
     # -- Rule 1: trials ------------------------------------------------------------------------------
-
-    def _is_suspect(self, peer: PeerStats, usual_length: float) -> bool:
-        return peer.length > self._config.length_ratio_max * usual_length or peer.strikes > 0 or peer.on_trial > 0
 
     def _fails_trial(self, update: Update, vectors: tuple[Vector, ...]) -> bool:
         """Try an update that has been made. If it raises the loss it is reverted, and its peer gets a strike."""
@@ -202,7 +198,7 @@ class Trust:
             return False
         update.take_from(*vectors)
         self.reverted += 1
-        peer.ignored = min(config.ignored_max, config.ignored_first << peer.strikes)
+        peer.ignored = config.probation * min(1 << peer.strikes, self._updates)
         peer.strikes += 1
         return True
 
@@ -216,35 +212,29 @@ class Trust:
         blocks[update.blocks] = updated
         if without == math.inf:  # nothing is worse
             return 0.0
-        times, plus = config.loss_tolerance_few_peers if len(self._peers) < config.peers_min else config.loss_tolerance
-        return (loss - without) / ((times - 1.0) * without + plus)
+        share, plus = config.gross_harm if len(self._peers) < config.peers_min else config.loss_tolerance
+        return (loss - without) / (share * without + plus)
 
     # -- Rules 2 and 3: a peer's record --------------------------------------------------------------
 
     def _share_by_record(self, peer: PeerStats, update: Update) -> float:
         """The share of an update that may stay. A peer in doubt gets fresh gradients, and trials of wide updates."""
-        config, doubt = self._config, self._doubt_about(peer)
-        if doubt < config.doubt_min:
-            is_known = not doubt and peer.updates >= config.proven_from
-            peer.is_proven = is_known and self._excess_persistence(peer) < config.proven_persistence_max
+        config = self._config
+        if not (self._persistence_of(peer) or self._harm_of(peer)) or self._is_exempt(peer):
             return 1.0
         peer.is_suspect |= self._gradient is not None and len(update.blocks) >= config.wide_share * len(self._gradient)
-        is_due = peer.checked.count < config.checks_at_first or peer.updates % config.check_every == 0
+        is_due = peer.checked.count < config.known_from or peer.updates % config.known_from == 0
         if is_due and self._common_gradient is not None:
             self.checks += 1
             gradient = self._common_gradient().reshape(-1, BLOCK)
             product, squares = products(gradient, update.blocks, update.levels, update.by)
-            peer.checked.add(product, squares, config.cosine_weight)
+            peer.checked.add(product, squares, config.memory)
         return self._trust_in(peer)
-
-    def _doubt_about(self, peer: PeerStats) -> float:
-        """0 to 1, by what is known without a fresh gradient."""
-        return 0.0 if self._is_exempt(peer) else max(self._persistence_of(peer), self._harm_of(peer))
 
     def _trust_in(self, peer: PeerStats) -> float:
         """0 to 1, by its updates compared with those of others."""
         config = self._config
-        helps = peer.checked.count >= config.checks_at_first and peer.checked.value < config.helpful_cosine
+        helps = peer.checked.count >= config.known_from and peer.checked.value < config.helpful_cosine
         if helps or self._is_exempt(peer):
             return 1.0
         trust = 1.0 - self._harm_of(peer)
@@ -256,26 +246,22 @@ class Trust:
     def _is_exempt(self, peer: PeerStats) -> bool:
         config = self._config
         has_same_loss = 2 * math.sqrt(peer.effect * peer.effect + peer.variance) < config.same_loss_share * peer.share
-        is_ordinary = peer.length <= config.ordinary_length_ratio * self._baseline.length
+        is_ordinary = peer.length <= config.ordinary_ratio * self._baseline.length
         return has_same_loss and is_ordinary and not peer.strikes
 
     def _persistence_of(self, peer: PeerStats) -> float:
         """0 to 1, by how much its updates repeat themselves."""
-        return _ramp(self._excess_persistence(peer), self._config.persistence)
-
-    def _excess_persistence(self, peer: PeerStats) -> float:
-        """Its persistence above what the baseline allows; 0 until both are known."""
-        usual = self._baseline.persistence
-        if peer.updates < self._config.persistence_known_from or usual is None:
+        config, usual = self._config, self._baseline.persistence
+        if peer.updates < config.known_from or usual is None:
             return 0.0
-        return peer.persistence.value - max(usual, self._config.persistence_ratio_max * usual)
+        return _ramp(peer.persistence.value - max(usual, config.ordinary_ratio * usual), config.persistence)
 
     def _harm_of(self, peer: PeerStats) -> float:
         """0 to 1, by the mean effect of its updates on the loss."""
         config, usual = self._config, self._baseline.effect
-        if peer.updates < config.effect_known_from or peer.effect <= 0.0 or usual is None:
+        if peer.updates < config.known_from or peer.effect <= 0.0 or usual is None:
             return 0.0
-        error = math.sqrt(self._baseline.variance / min(peer.updates, 1 / config.effect_weight))
+        error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))
         return _ramp((peer.effect - max(0.0, usual)) / max(error, 1e-12), config.harm_sigmas)
 
 

@@ -80,9 +80,8 @@ def test_a_long_update_is_tried_and_reverted_if_it_harms() -> None:
     before = model.x.copy()
     assert model.let(model.update(BAD, 0.01, way=2.0)) == 0.0
     np.testing.assert_allclose(model.x, before, atol=1e-6)
-    assert [model.let(model.update(BAD, 0.01)) for _ in range(CONFIG.ignored_first + 1)] == [
-        0.0
-    ] * CONFIG.ignored_first + [1.0]
+    shares = [model.let(model.update(BAD, 0.01)) for _ in range(CONFIG.probation + 1)]
+    assert shares == [0.0] * CONFIG.probation + [1.0]
 
 
 def test_without_common_samples_a_long_update_is_cut() -> None:
@@ -228,7 +227,7 @@ def test_a_persistent_peer_that_hardly_changes_the_loss_is_followed(length: floa
 
 
 def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
-    """Although only some of its updates are judged by then."""
+    """A good record is forgotten like any other."""
     model = Quadratic()
     model.trust = trust_by(model.loss, lambda: 2 * model.x)
     shares = []
@@ -237,7 +236,7 @@ def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
         for peer in model.draw.permutation(5)[: model.draw.integers(3, 6)]:
             model.let(model.update(HONEST[peer], 0.02))
         shares.append(model.let(model.update(BAD, 0.02, way)))
-    assert min(shares[:60]) == 1.0 and max(shares[60 + 5 * CONFIG.proven_judged_every :]) == 0.0
+    assert min(shares[:60]) == 1.0 and max(shares[75:]) == 0.0
 
 
 def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
@@ -278,11 +277,21 @@ def test_the_first_updates_of_a_new_key_are_tried() -> None:
     """Else whoever is ignored would come back under another key, with updates of the usual length."""
     model = Quadratic()
     start = model.x.copy()
-    for number in range(CONFIG.new_peer_after):
+    for number in range(CONFIG.memory * CONFIG.baseline_peers):
         model.let(model.update(HONEST[number % 5], 0.1))
         model.x[:] = start
     assert model.let(model.update(BAD, 0.0, way=0.1)) == 0.0
     assert model.let(model.update(b"newcomer", 0.1)) == 1.0
+
+
+def test_a_record_of_version_0_4_0_is_restored() -> None:
+    """It has one field more, `is_proven`."""
+    record = {"on_trial": 1, "seen_at": 7, "length": 0.5, "is_suspect": True, "updates": 30, "effect": 0.1}
+    record |= {"variance": 0.2, "share": 0.3, "strikes": 4, "ignored": 32, "direction": None}
+    record |= {name: {"prior": 0, "value": 0.4, "count": 9} for name in ("persistence", "uphill", "checked")}
+    trust = trust_by()
+    trust.restore({"updates": 900, "peers": [[BAD.hex(), record | {"is_proven": False}]]})
+    assert trust.state() == {"updates": 900, "peers": [[BAD.hex(), record]]} and trust.distrusted == {BAD}
 
 
 def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:

@@ -24,7 +24,7 @@ def batch_among(rates: list[float]) -> list[int]:
         status = Status(1, Phase.TRAINING, samples_per_s=rate)
         membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
     batching = BatchSize(membership, 32)
-    effects = batching.on_steps(0.0) + batching.on_steps(CONFIG.first_s)
+    effects = batching.on_steps(0.0) + batching.on_steps(CONFIG.reassess_s)
     return [effect.batch for effect in effects if isinstance(effect, ev.SetBatch)]
 
 

@@ -31,10 +31,10 @@ def test_a_window_doubles_until_there_is_a_queue_and_then_holds_it() -> None:
     window, line_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
     for _ in range(300):
         queue_s = max(0.0, window.bytes / line_bytes_per_s - 0.1)
-        window.on_trip(queue_s, window.bytes / 4, window.bytes)
+        window.on_trip(queue_s, window.bytes / 4, window.bytes, now=0.0)
     assert window.has_queued and 0.5 * CONFIG.ours_target_s < queue_s < 2 * CONFIG.ours_target_s
     for _ in range(300):
-        window.on_trip(5.0, window.bytes / 4, window.bytes)
+        window.on_trip(5.0, window.bytes / 4, window.bytes, now=0.0)
     assert window.bytes == CONFIG.window_min_bytes
 
 
@@ -42,16 +42,17 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
     """Else it would allow anything by the time it is needed (RFC 7661)."""
     window = CongestionWindow(CONFIG.ours_target_s)
     for _ in range(100):
-        window.on_trip(0.0, 1_000, 1_000)
+        window.on_trip(0.0, 1_000, 1_000, now=0.0)
     assert window.bytes == CongestionWindow(CONFIG.ours_target_s).bytes
 
 
 def test_a_busy_moment_is_no_slow_link_for_ever() -> None:
     """Momentum is not averaged over slow connections: two late answers once ended that for the rest of a run."""
-    window = CongestionWindow(CONFIG.ours_target_s)
+    window, now = CongestionWindow(CONFIG.ours_target_s), 0.0
     for queue_s, under_way, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
-        for _ in range(CONFIG.calm_trips + CONFIG.clear_trips):
-            window.on_trip(queue_s, 1_000, under_way)
+        for _ in range(60):
+            now += CONFIG.memory_s / 50
+            window.on_trip(queue_s, 1_000, under_way, now)
         assert window.has_queued == is_slow
 
 

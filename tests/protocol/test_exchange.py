@@ -131,7 +131,7 @@ def test_a_refused_exchange_is_over_for_good() -> None:
 def test_who_is_busy_is_left_alone_ever_longer() -> None:
     """Offers to a peer that cannot answer waste both connections: a slow hub refused 96 % of them."""
     exchanges, now = Exchanges(), 0.0
-    for wait_s in (DEADLINES.backoff_first_s, 2 * DEADLINES.backoff_first_s, 4 * DEADLINES.backoff_first_s):
+    for wait_s in (DEADLINES.min_s, 2 * DEADLINES.min_s, 4 * DEADLINES.min_s):
         exchanges.on_refusal(B, offered(exchanges), "BUSY", now)
         assert exchanges.is_backing_off(B, now + 0.9 * wait_s) and not exchanges.is_backing_off(B, now + wait_s)
         now += wait_s

@@ -59,7 +59,7 @@ def test_offers_of_the_whole_model_count_by_their_size() -> None:
     """Counted one by one, they moved twenty times as much of our model as an honest peer did."""
     found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 0.25}, large=PEERS[0])
     fair = SECONDS * 20 / EVERY
-    assert found[PEERS[0]] < 1.5 * CONFIG.share_max * CONFIG.size_max * fair / 20 + CONFIG.burst
+    assert found[PEERS[0]] < 1.5 * CONFIG.share_max**2 * fair / 20 + CONFIG.burst
     assert found[PEERS[3]] > 0.8 * fair
 
 

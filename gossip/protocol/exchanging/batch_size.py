@@ -32,23 +32,19 @@ class BatchSize:
     def on_steps(self, now: float) -> list[Effect]:
         """Decides anew every `reassess_s`."""
         if self._reassess_at == math.inf:
-            self._reassess_at = now + self._config.first_s
+            self._reassess_at = now + self._config.reassess_s
         if now < self._reassess_at:
             return []
         self._reassess_at = now + self._config.reassess_s
         own = self._membership.status.samples_per_s
         training = [member for member in self._membership.alive() if member.status.phase == Phase.TRAINING]
         told = [member.status.samples_per_s for member in training if member.status.samples_per_s > 0]
-        rates = [own, *told]
         if own <= 0 or 2 * len(told) <= len(training):  # wait until more than half have reported a rate
-            self._reassess_at = now + self._config.first_s
             return []
-        median = statistics.median(rates)
+        median = statistics.median([own, *told])
         wanted = self._typical * own / median
-        if max(wanted, self.batch) <= self._config.change_min * min(wanted, self.batch):
-            return []
         batch = _rounded(wanted)
-        if batch == self.batch:
+        if batch == self.batch or max(wanted, self.batch) <= self._config.change_min * min(wanted, self.batch):
             return []
         before, self.batch = self.batch, batch
         why = f"{own:,.0f} samples a second here, {median:,.0f} in the middle of the swarm: as many steps for everybody"

@@ -126,15 +126,9 @@ class DeadlineConfig:
     first_s: float = 3.0
     min_s: float = 0.2
     max_s: float = 15.0
-    # The wait before the next offer to a peer that refused one, doubling up to the maximum. Without it offers fill a
-    # slow connection: a simulated node refused 96 % of them, and a newcomer never got the model from it. Longer waits
-    # leave a peer out that was busy only for a moment.
-    backoff_first_s: float = 0.25
+    # The wait before the next offer to a peer that refused one doubles from `min_s` up to this. Without it offers fill
+    # a slow connection, and a newcomer never gets the model. Longer leaves a peer out that is no longer busy.
     backoff_max_s: float = 8.0
-    # An exchange older than so many typical round trips, and than the minimum, takes no slot. Higher lets a slow peer
-    # block the only one; lower keeps more blocks in flight.
-    slow_round_trips: float = 2
-    slow_min_s: float = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,48 +141,29 @@ class CongestionConfig:
     theirs_target_s: float = 0.3
     window_first_bytes: int = 32_768  # 0.25 s at 1 mbit/s; more meets a queue of our own making, less starts slowly
     window_min_bytes: int = 8_192  # more overloads the slowest connections; less is mostly headers
-    # The queue counts as empty if it was below this share of the target in so many round trips in a row. Looser values
-    # grow the window faster, and overshoot more.
-    clear_share: float = 0.1
-    clear_trips: int = 4
-    # After so many round trips with an empty queue and a half-used window, a connection no longer counts as slow. Fewer
-    # forget a real limit; more keep exchanges small for long after a busy moment.
-    calm_trips: int = 64
-    # Change per round trip: bytes to grow by, the share to grow by while the queue is empty, and the share to shrink by
-    # at twice the target. Larger values adapt sooner, and oscillate more.
-    growth_bytes: int = 2_000
-    clear_growth: float = 0.1
-    shrink: float = 0.2
+    clear_share: float = 0.1  # of the target, below which a queue counts as empty; higher grows sooner, and overshoots
+    gain: float = 0.2  # the largest share by which a window changes in a round trip; more adapts sooner, and oscillates
+    recent_trips: int = 2  # that must agree on a queue; more ignore a busy process better, and react later
+    # How long a connection's past counts: a peer's measurement of it, a queue that has gone, and a debt to the cap,
+    # which is promised over any ten seconds. Longer keeps exchanges small for long after a busy moment.
+    memory_s: float = 10.0
     # A minimum of the one-way delay counts for this time to twice as long. Clocks that drift apart by 100 us per second
     # then look like a queue of 12 ms at most; shorter takes a lasting queue for the minimum.
     base_delay_s: float = 60.0
-    recent_trips: int = 2  # per peer, of which the least counts; more ignore a busy process better, and react later
-    votes_s: float = (
-        3.0  # how long a peer's measurement of our connection counts; longer has more votes, but older ones
-    )
-    # The token bucket's size, in seconds of the cap. With the debt of one offer it bounds the excess in any window:
-    # 0.4 s, which is 4 % of 10 s. Smaller loses bandwidth whenever the process is not scheduled.
+    # Seconds of the cap that the token bucket holds, and that it may owe before peers are refused. Both together bound
+    # the excess in any 10 s to 4 %. Smaller loses bandwidth whenever the process is not scheduled.
     bucket_s: float = 0.2
-    debt_refuses_s: float = 0.2  # beyond this debt a node refuses offers and fragments; lower refuses more peers
-    # The largest debt that is remembered. The cap is promised over any ten seconds; control messages may exceed it when
-    # many nodes crash, and a larger debt would then stop exchanges for minutes.
-    debt_max_s: float = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreditConfig:
     """How many of a peer's offers are answered: offer_credit.py."""
 
-    # Times as many offers per step as the median peer makes. Higher gives a flooding peer more influence. Lower refuses
-    # honest ones: up to 7 % of their offers where speeds are ten times apart, and up to a quarter of those between
-    # uncapped members where most others are capped.
-    share_max: float = 1.5
-    # An offer up to this many times the usual size, or that of our own, counts as one. Lower penalises fast
-    # connections.
-    size_max: float = 2.0
+    # How many times as frequent, and as large, as the median peer's a peer's offers may be. Higher gives a flooding
+    # peer more influence; lower refuses honest ones with fast connections.
+    share_max: float = 2.0
     burst: float = 8.0  # offers that nobody has to earn; fewer refuse by chance, since partners are drawn at random
     peers_min: int = 4  # that must be known before anybody is refused; with fewer, one peer sets the median
-    known_from_steps: int = 50  # of a peer until its rate counts; fewer judge by chance
     memory_steps: int = 400  # over which a peer's offers are counted; fewer follow a change of pace sooner, and noise
 
 
@@ -197,8 +172,7 @@ class BatchConfig:
     """The automatic batch size: batch_size.py."""
 
     change_min: float = 1.5  # the batch changes only by this factor or more; lower follows the noise of busy machines
-    first_s: float = 2.0  # before the first decision, and between attempts; sooner, members have reported no rate yet
-    reassess_s: float = 10.0  # between two decisions; shorter has members react to each other's changes
+    reassess_s: float = 3.0  # before each decision; shorter has members react to each other's changes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -29,10 +29,10 @@ class CongestionWindow:
         self.bytes = float(config.window_first_bytes)
         self.has_queued = False  # the connection counts as slow: there was a queue, and no long calm since
         self._target_s, self._config = target_s, config
-        self._calm_trips = 0
-        self._recent: deque[float] = deque(maxlen=config.clear_trips)
+        self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
+        self._recent: deque[float] = deque(maxlen=config.recent_trips)
 
-    def on_trip(self, queue_s: float, size: float, under_way: float, cut_to: float = 0.0) -> None:
+    def on_trip(self, queue_s: float, size: float, under_way: float, now: float, cut_to: float = 0.0) -> None:
         """Adjusts the window after an exchange of `size` bytes, offer and answer, that met a queue of `queue_s`.
 
         under_way: bytes of all open exchanges, this one included. An unused window does not grow (RFC 7661).
@@ -46,17 +46,17 @@ class CongestionWindow:
         """
         config = self._config
         self._recent.append(queue_s)
-        if not self.has_queued and len(self._recent) > 1 and min(list(self._recent)[-2:]) > self._target_s:
-            self.has_queued, self._calm_trips = True, 0
+        if not self.has_queued and len(self._recent) == config.recent_trips and min(self._recent) > self._target_s:
+            self.has_queued = True
             self.bytes /= 2
         is_full, is_used = (self.bytes < 2 * used for used in (under_way, max(under_way, cut_to)))
         if self.has_queued:
             is_clear = max(self._recent) < config.clear_share * self._target_s
-            self._calm_trips = self._calm_trips + 1 if is_clear and not is_full else 0
-            self.has_queued = self._calm_trips < config.calm_trips
-            growth = max(config.growth_bytes, config.clear_growth * self.bytes) if is_clear else config.growth_bytes
+            self._busy_at = self._busy_at if is_clear and not is_full else now
+            self.has_queued = now - self._busy_at < config.memory_s
+            growth = self.bytes if is_clear else config.window_min_bytes
             excess = min(1.0, max(0.0, queue_s / self._target_s - 1))
-            change = growth * is_used * (1 - excess) - config.shrink * excess * self.bytes
+            change = config.gain * (growth * is_used * (1 - excess) - excess * self.bytes)
             self.bytes += min(1.0, size / self.bytes) * change
         elif is_used and queue_s < self._target_s:
             self.bytes += size
@@ -116,9 +116,9 @@ class CongestionWindows:
         while len(self._theirs) > PEERS_MAX:
             self._theirs.popitem(last=False)
         theirs_s = self.queues.theirs_s(peer) if is_plausible else 2 * config.theirs_target_s
-        window.on_trip(theirs_s, size, under_way[1], cut_to[1])
+        window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
         if is_plausible:
-            self.ours.on_trip(self.queues.ours_s(now), size, under_way[0], cut_to[0])
+            self.ours.on_trip(self.queues.ours_s(now), size, under_way[0], now, cut_to[0])
 
     def forget(self, peer: bytes) -> None:
         """The link to `peer` is gone."""

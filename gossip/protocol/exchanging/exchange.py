@@ -37,16 +37,11 @@ class _Begun:
     peer: bytes
     fraction: float  # share of the model
     began_at: float
-    deadline: float
+    deadline: float  # infinite once it is given up or answered
     sent: bool = False
     given_up: bool = False  # its answer is still applied if it comes
     sent_at: float = math.inf
     mixing: bool = False  # its answer is being applied
-
-    @property
-    def is_awaited(self) -> bool:
-        """Is the offer sent and not yet answered?"""
-        return self.sent and not self.mixing
 
 
 @dataclass(slots=True)
@@ -66,11 +61,16 @@ class _RoundTrip:
         self.deviation_s += (abs(seconds - self.round_trip_s) - self.deviation_s) / 4
         self.round_trip_s += (seconds - self.round_trip_s) / 8
 
+    @property
+    def overdue_s(self) -> float:
+        """The time within which nearly all answers come."""
+        return 2 * self.round_trip_s + 4 * self.deviation_s
+
     def patience_s(self) -> float:
         """Returns how long to wait for an answer."""
         if self.round_trip_s == 0.0:
             return self.config.first_s
-        return min(self.config.max_s, max(self.config.min_s, 2 * self.round_trip_s + 4 * self.deviation_s))
+        return min(self.config.max_s, max(self.config.min_s, self.overdue_s))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +114,7 @@ class Exchanges:
         # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
         # dozen times for each exchange.
         self.round_trip_s = 0.0
+        self._overdue_s = math.inf  # of a typical peer
         self._backoffs: dict[bytes, tuple[float, float]] = {}  # peers that refused: when to try again, how long we wait
 
     # -- Queries -------------------------------------------------------------------------------------
@@ -150,8 +151,9 @@ class Exchanges:
     def awaited_from(self, peer: bytes, exchange_id: int) -> tuple[float, float] | None:
         """Returns when an offer was sent, and its share of the model; None unless `peer` still has to answer it."""
         begun = self._begun.get(exchange_id)
-        is_theirs = begun is not None and begun.peer == peer and begun.is_awaited
-        return (begun.sent_at, begun.fraction) if begun is not None and is_theirs else None
+        if begun is None or begun.peer != peer or not begun.sent or begun.mixing:
+            return None
+        return begun.sent_at, begun.fraction
 
     def notes(self) -> dict[str, int]:
         """Returns the counts that continue after a restart; open exchanges do not."""
@@ -168,9 +170,7 @@ class Exchanges:
         return Counts(opened, len(self._begun) - opened, len(self._answering))
 
     def next_deadline(self) -> float:
-        if not self._begun:
-            return math.inf
-        return min((o.deadline for o in self._begun.values() if not o.given_up and not o.mixing), default=math.inf)
+        return min((begun.deadline for begun in self._begun.values()), default=math.inf)
 
     # -- Exchanges we begin --------------------------------------------------------------------------
 
@@ -207,9 +207,7 @@ class Exchanges:
 
     def slots_in_use(self, now: float) -> int:
         """Returns the slots in use. An exchange with a slow peer does not count, so it cannot block the others."""
-        config = self._config
-        slow_s = max(config.slow_min_s, config.slow_round_trips * self.round_trip_s) if self._trips else math.inf
-        return sum(not o.given_up and now - o.began_at <= slow_s for o in self._begun.values())
+        return sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:
         begun = self._begun.get(exchange_id)
@@ -229,13 +227,13 @@ class Exchanges:
 
         A second answer, one that was not asked for, or one from another peer changes nothing.
         """
-        begun = self._begun.get(header.number)
-        if begun is None or begun.peer != peer or not begun.is_awaited:
+        if not self.awaited_from(peer, header.number):
             return [self._dropped("answer", peer, header.number)]
         if header.incarnation != self._incarnation:
             # It answers an offer from before our restart, with other blocks and ranges than the one we remember.
             return [self._dropped("answer of a former start", peer, header.number)]
-        begun.mixing = True
+        begun = self._begun[header.number]
+        begun.mixing, begun.deadline = True, math.inf
         return [Apply(peer, header, body)]
 
     def on_mixed(self, exchange_id: int, blocks: int, failed: int, now: float, momentum_mixed: int = 0) -> list[Effect]:
@@ -262,13 +260,10 @@ class Exchanges:
         return peer in self._backoffs and now < self._backoffs[peer][0]
 
     def on_refusal(self, peer: bytes, exchange_id: int, code: str, now: float) -> list[Effect]:
-        begun = self._begun.get(exchange_id)
-        if begun is None or begun.peer != peer or not begun.is_awaited:
+        if not self.awaited_from(peer, exchange_id):
             return [self._dropped("refusal", peer, exchange_id)]
-        config = self._config
-        backoff_s = (
-            min(config.backoff_max_s, 2 * self._backoffs[peer][1]) if peer in self._backoffs else config.backoff_first_s
-        )
+        doubled_s = 2 * self._backoffs[peer][1] if peer in self._backoffs else self._config.min_s
+        backoff_s = min(self._config.backoff_max_s, doubled_s)
         self._backoffs[peer] = now + backoff_s, backoff_s
         return self._fail(exchange_id, code)
 
@@ -281,20 +276,14 @@ class Exchanges:
         if self._trips.pop(peer, None) is not None:
             self._update_round_trip()
         self._backoffs.pop(peer, None)
-        effects: list[Effect] = []
-        for exchange_id, begun in list(self._begun.items()):
-            if begun.peer == peer and not begun.given_up and not begun.mixing:
-                effects += self._give_up(exchange_id, "link lost")
-        return effects
+        lost = [number for number, begun in self._begun.items() if begun.peer == peer and begun.deadline < math.inf]
+        return [effect for number in lost for effect in self._give_up(number, "link lost")]
 
     def on_tick(self, now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        for exchange_id, begun in list(self._begun.items()):
-            if begun.deadline <= now and not begun.given_up and not begun.mixing:
-                # The wait is not measured as a round trip (Karn's rule): a lost message says nothing about the network.
-                # Measured, it would double the deadline each time, until every slot waits `max_s`.
-                effects += self._give_up(exchange_id, "no answer in time")
-        return effects
+        # The wait is not measured as a round trip (Karn's rule): a lost message says nothing about the network.
+        # Measured, it would double the deadline each time, until every slot waits `max_s`.
+        late = [number for number, begun in self._begun.items() if begun.deadline <= now]
+        return [effect for number in late for effect in self._give_up(number, "no answer in time")]
 
     # -- Exchanges we answer -------------------------------------------------------------------------
 
@@ -318,11 +307,7 @@ class Exchanges:
         if key in self._served or (peer, header.number) in self._answering:
             return [self._dropped("offer", peer, header.number)]
         if not able or is_busy or len(self._answering) >= ANSWERING_MAX:
-            code = "BUSY" if able else "NOT_READY"
-            return [
-                Send(peer, Refusal(PayloadKind.OFFER, header.number, code)),
-                Emit("offer_refused", {"peer": peer.hex()[:8], "id": header.number, "code": code}),
-            ]
+            return self._refuse(peer, header.number, "BUSY" if able else "NOT_READY")
         self._served[key] = None
         while len(self._served) > SERVED_MAX:
             self._served.popitem(last=False)
@@ -368,17 +353,18 @@ class Exchanges:
 
     def on_offer_unreadable(self, peer: bytes, exchange_id: int, code: str) -> list[Effect]:
         self._answering.pop((peer, exchange_id), None)
-        return [
-            Send(peer, Refusal(PayloadKind.OFFER, exchange_id, code)),
-            Emit("offer_refused", {"peer": peer.hex()[:8], "id": exchange_id, "code": code}),
-        ]
+        return self._refuse(peer, exchange_id, code)
 
     # -- Internals -----------------------------------------------------------------------------------
+
+    def _refuse(self, peer: bytes, exchange_id: int, code: str) -> list[Effect]:
+        fields = {"peer": peer.hex()[:8], "id": exchange_id, "code": code}
+        return [Send(peer, Refusal(PayloadKind.OFFER, exchange_id, code)), Emit("offer_refused", fields)]
 
     def _give_up(self, exchange_id: int, why: str) -> list[Effect]:
         """Frees the slot and the blocks of an exchange; a late answer is still applied."""
         begun = self._begun[exchange_id]
-        begun.given_up = True
+        begun.given_up, begun.deadline = True, math.inf
         self.failed += 1
         fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": why}
         return [GiveUp(exchange_id), Emit("exchange_failed", fields)]
@@ -416,3 +402,4 @@ class Exchanges:
     def _update_round_trip(self) -> None:
         trips = [trip.round_trip_s for trip in self._trips.values()]
         self.round_trip_s = statistics.median_low(trips) if trips else 0.0
+        self._overdue_s = statistics.median_low(trip.overdue_s for trip in self._trips.values()) if trips else math.inf

@@ -50,12 +50,10 @@ class OfferCredit:
         peer.steps, peer.offers = peer.steps + made, peer.offers + 1
         if peer.steps > config.memory_steps:
             peer.steps, peer.offers = peer.steps / 2, peer.offers / 2
-        rates = [each.offers / each.steps for each in self._peers.values() if each.steps >= config.known_from_steps]
+        rates = [each.offers / each.steps for each in self._peers.values() if each.steps]
         is_known = len(rates) >= config.peers_min  # until then, only large offers use up credit
-        per_step = (
-            config.share_max * statistics.median_low(rates) if is_known else config.burst / config.known_from_steps
-        )
-        peer.credit = min(config.burst, peer.credit + per_step * made)
+        earned = made * config.share_max * statistics.median_low(rates) if is_known else made
+        peer.credit = min(config.burst, peer.credit + earned)
         if peer.credit < 1.0:
             return False
         peer.credit -= is_known
@@ -68,7 +66,7 @@ class OfferCredit:
         peer.blocks = blocks
         sizes = [each.blocks for each in self._peers.values() if each.blocks]
         if len(sizes) >= self._config.peers_min:
-            largest = self._config.size_max * max(statistics.median_low(sizes), self._own_blocks)
+            largest = self._config.share_max * max(statistics.median_low(sizes), self._own_blocks)
             peer.credit -= max(0.0, blocks / largest - 1.0)
 
     def on_own_offer(self, blocks: float) -> None:

@@ -107,8 +107,8 @@ class QueueingDelay:
         return True
 
     def ours_s(self, now: float) -> float:
-        """Returns the delay in our own connection: the median over the peers heard within `votes_s`; 0 without any."""
-        heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.votes_s]
+        """Returns the delay in our own connection: the median over peers heard within `memory_s`; 0 without any."""
+        heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
         if not heard:
             return 0.0
         # The median of three or more peers rejects an outlier; with fewer, each peer's least recent delay is used.

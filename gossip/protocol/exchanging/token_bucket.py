@@ -46,10 +46,8 @@ class TokenBucket:
         return now if balance >= 0 else now - balance / self.bytes_per_s
 
     def is_in_debt(self, now: float, *, is_deep: bool = True) -> bool:
-        """Is the balance negative? With `is_deep`: by more than `debt_refuses_s` of the cap?"""
-        return self.has_cap and self.balance(now) < (
-            -self._config.debt_refuses_s * self.bytes_per_s if is_deep else 0.0
-        )
+        """Is the balance negative? With `is_deep`: by more than `bucket_s` of the cap?"""
+        return self.has_cap and self.balance(now) < (-self._config.bucket_s * self.bytes_per_s if is_deep else 0.0)
 
     def spend(self, body_bytes: int, now: float) -> None:
         """Deducts a payload that is being sent."""
@@ -66,5 +64,5 @@ class TokenBucket:
         """
         if self.has_cap and self._ledger_bytes is not None:
             balance = self.balance(now) - (bytes_sent - self._ledger_bytes - self._since_ledger)
-            self._balance = max(balance, -self._config.debt_max_s * self.bytes_per_s)
+            self._balance = max(balance, -self._config.memory_s * self.bytes_per_s)
         self._ledger_bytes, self._since_ledger = bytes_sent, 0

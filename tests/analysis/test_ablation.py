@@ -1,0 +1,26 @@
+"""The ablation keeps up with the settings, and explains names that are gone."""
+
+from __future__ import annotations
+
+import ablation
+import pytest
+
+from gossip.sim.tuning import SHIPPED
+from gossip.util.overrides import with_overrides
+
+
+def test_every_heuristic_changes_a_setting_that_exists() -> None:
+    assert all(with_overrides(SHIPPED, each.off) != SHIPPED for each in ablation.HEURISTICS.values() if each)
+
+
+def test_a_deleted_heuristic_is_accepted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.argv", ["ablation.py", "--heuristics", "proven-peers"])
+    ablation.main()
+    assert "no longer exists" in capsys.readouterr().out
+
+
+def test_a_deleted_setting_is_refused(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.argv", ["ablation.py", "--set", "policy.trust.proven_from=3"])
+    with pytest.raises(SystemExit):
+        ablation.main()
+    assert "policy.trust.proven_from: no such setting" in capsys.readouterr().err
