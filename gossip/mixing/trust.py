@@ -58,8 +58,9 @@ class Trust:
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
         self._baseline = PeerBaseline()
         self._updates = 0  # of all peers
-        # Updates that the baseline remembers. A peer that is silent so long leaves it; one that appears later is new.
-        self._horizon = config.memory * config.baseline_peers
+        # Updates that fill the memory of the smallest baseline. A peer that appears later is new. One that is silent so
+        # long leaves the baseline, before an attacker's abandoned keys can become its majority.
+        self._horizon = config.memory * config.peers_min
         self._gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
         self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0

@@ -277,7 +277,7 @@ def test_the_first_updates_of_a_new_key_are_tried() -> None:
     """Else whoever is ignored would come back under another key, with updates of the usual length."""
     model = Quadratic()
     start = model.x.copy()
-    for number in range(CONFIG.memory * CONFIG.baseline_peers):
+    for number in range(CONFIG.memory * CONFIG.peers_min):
         model.let(model.update(HONEST[number % 5], 0.1))
         model.x[:] = start
     assert model.let(model.update(BAD, 0.0, way=0.1)) == 0.0
