@@ -39,7 +39,7 @@ LISTED_WITHIN_S = 2.0
 JOIN_WITHIN_S = 30.0  # for members that do not answer yet; then the queue is asked again who they are
 GIVE_UP_S = 900.0  # a swarm that cannot be reached for so long costs too many hours of the cluster
 # Join errors that no later try changes.
-FINAL = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "TICKET_EXPIRED")
+FINAL = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
 POLL_EVERY_S = 5.0  # for the queue, while there is no member to join
 NUMBER = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")  # set by Slurm, PBS Pro, Torque, us
 

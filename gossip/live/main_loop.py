@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from gossip.engine import Engine
+from gossip.errors import NetworkError
 from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
 from gossip.live.behind_router import Outages
@@ -25,7 +26,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
-from gossip.protocol.interface.wire_events import WireEvent
+from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
 from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
@@ -108,6 +109,8 @@ class MainLoop:
         self.engine.start()
         while self.engine.finished is None:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):
+                if isinstance(event, LinkRefused):
+                    self._check_rule(event)
                 if not takes(event):
                     self.engine.on_transport(event)
             while not self._inbox.empty():
@@ -121,6 +124,12 @@ class MainLoop:
             self._outages.report(self._transport.meeting_outages())
             each_round()
         self.workers.on_saver(self._thanks.job(self.engine.node))
+
+    def _check_rule(self, refused: LinkRefused) -> None:
+        """Raises NetworkError where this node comes back with another rule: it would train on alone."""
+        node = self.engine.node
+        if refused.code == "BAD_RULE" and refused.dialed and not (node.life.is_trained or node.links.up):
+            raise NetworkError(f"could not join: {refused.code}, {refused.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:
         """The node's result. outcome, accuracy, looked_at: as for `node_result`."""

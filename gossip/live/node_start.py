@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -30,12 +30,16 @@ from gossip.net.shared_secret import PATIENCE_S, SharedSecret, read_shared_secre
 from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
+from gossip.protocol.interface.messages import DEFAULT_CODEC, DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Endpoint
 from gossip.spec import Experiment
 from gossip.spec.addresses import NONE, with_meeting_points
 from gossip.spec.sections import NodeSpec
+
+if TYPE_CHECKING:
+    from gossip.rule import Rule  # it loads Numba, without which `gossip doctor` must run
 
 ANYWHERE = "tcp://*:0"
 # Options that a restart keeps, like the shard. What only [node] says is read anew: it may have been changed.
@@ -68,15 +72,36 @@ class Entry:
         return replace(self, experiment=msgspec.structs.replace(self.experiment, node=machine))
 
 
-def open_transport(keys: KeyPair, options: NodeOptions, ledger: Ledger, advertise: str = "") -> ZmqTransport:
+def open_transport(
+    keys: KeyPair,
+    options: NodeOptions,
+    ledger: Ledger,
+    advertise: str = "",
+    names: tuple[str, str] = ("", DEFAULT_CODEC),
+) -> ZmqTransport:
     """Every transport of a node is made here, so a new way of reaching peers is added here and in NodeOptions.
 
-    advertise: as for ZmqTransport. Raises NetworkError.
+    advertise: as for ZmqTransport. names: of the rule and the codec, unless it only fetches. Raises NetworkError.
     """
     name = chosen_name(options.name)
+    rule, codec = names
     return ZmqTransport(
-        keys, ledger, advertise=advertise, kind_of=wire.kind_of_frames, detour=options.detour, name=name
+        keys,
+        ledger,
+        advertise=advertise,
+        kind_of=wire.kind_of_frames,
+        detour=options.detour,
+        name=name,
+        rule=rule,
+        codec=codec,
     )
+
+
+def _names_of(rule: Rule | None) -> tuple[str, str]:
+    names = (DEFAULT_RULE, DEFAULT_CODEC) if rule is None else (rule.name, rule.codec.name)
+    if not all(map(is_rule_name, names)):
+        raise SpecError(f"rule {names[0]!r} with codec {names[1]!r}: expected names of {RULE_NAME_FORM}")
+    return names
 
 
 class LiveNode:
@@ -91,12 +116,17 @@ class LiveNode:
     addresses: Addresses  # likewise
     observe: EventLog  # after `open_log`
 
-    def __init__(self, keys: KeyPair, options: NodeOptions, machine: NodeSpec, past: Past | None) -> None:
-        """Listen for peers. machine: this machine's settings. past: the node's earlier start. Raises NetworkError."""
+    def __init__(
+        self, keys: KeyPair, options: NodeOptions, machine: NodeSpec, past: Past | None, rule: Rule | None = None
+    ) -> None:
+        """Listen for peers. machine: this machine's settings. past: the node's earlier start.
+
+        rule: the trainer's, unless it is the default. Raises NetworkError, SpecError.
+        """
         self._keys, self._options, self._machine, self._past = keys, options, machine, past
         self._events: EventFile | None = None
         self.ledger = Ledger()
-        self.transport = open_transport(keys, options, self.ledger, machine.announced)
+        self.transport = open_transport(keys, options, self.ledger, machine.announced, _names_of(rule))
         self._router = BehindRouter(self.transport, options, machine)
         try:
             listen(self.transport, machine.endpoint, was_here=past is not None)

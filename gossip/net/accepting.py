@@ -23,7 +23,7 @@ from zmq.utils import z85
 from gossip.net import tcp
 from gossip.net.admission import Admission
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in
+from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in, rule_refusal
 from gossip.net.sockets import HANDSHAKE_FAILURES, Intake, Message, close_monitored, messages, monitor_events, queue
 from gossip.protocol.interface.messages import NO_GREETING, Greeting
 from gossip.protocol.interface.routes import Route
@@ -148,6 +148,8 @@ class Acceptor:
         sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up
         self._intake.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._admission.verify(message, peer)
+        if isinstance(verdict, Admitted):
+            verdict = rule_refusal(greeting_in(link.routing_id), self._greeting) or verdict
         if isinstance(verdict, Admitted):
             yield from self._welcome(link, verdict, now)
         else:

@@ -17,7 +17,15 @@ from gossip.net import tcp
 from gossip.net.attempts import Attempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.name_lookup import host_of
-from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, KeyPair, Welcome, parse_reply, routing_id_with
+from gossip.net.security import (
+    MEMBER_PERMIT_S,
+    HelloRefusal,
+    KeyPair,
+    Welcome,
+    parse_reply,
+    routing_id_with,
+    rule_refusal,
+)
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     Intake,
@@ -156,6 +164,7 @@ class DialedLink:
         self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
         self._numbers = None if isinstance(numbers, Way) else numbers  # None once we connect
         self._hello = hello
+        self._greeting = greeting
         self._opening_bytes = len(routing_id_with(greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._intake = intake
@@ -285,6 +294,8 @@ class DialedLink:
             return self._fail(error.code, str(error))
         if isinstance(reply, HelloRefusal):
             return self._fail(reply.code, self._reason(reply))
+        if refusal := rule_refusal(self._greeting, reply.greeting):
+            return self._fail(refusal.code, refusal.reason)
         self.is_up, self.welcome = True, reply
         route = self.way.route
         seen = "" if route is Route.RELAYED or self._attempts.is_detour else tcp.seen(self._inflow.connection)

@@ -56,7 +56,7 @@ _UNIQUE_BYTES = 8  # random ones in a routing id: a listener ignores a second co
 
 # Of a permit made with another key: the swarm's own may have changed on one of the two sides.
 OTHER_KEY_CODES = ("BAD_TICKET", "TICKET_REVOKED")
-REFUSAL_CODES = ("BAD_VERSION", "BAD_HELLO", *OTHER_KEY_CODES, "TICKET_EXPIRED", "BAD_SPEC", "NOT_READY")
+REFUSAL_CODES = ("BAD_VERSION", "BAD_HELLO", *OTHER_KEY_CODES, "TICKET_EXPIRED", "BAD_SPEC", "BAD_RULE", "NOT_READY")
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +251,21 @@ class HelloRefusal:
 
     code: str
     reason: str
+
+
+def rule_refusal(dialer: Greeting, listener: Greeting) -> HelloRefusal | None:
+    """Why two nodes cannot train together; None if their rules and codecs have the same names, or one is a client.
+
+    Both ends ask, because version 0.4.0 does not. So no link opens between such nodes.
+    """
+    if not (dialer.rule and listener.rule) or (dialer.rule, dialer.codec) == (listener.rule, listener.codec):
+        return None
+    return HelloRefusal(
+        "BAD_RULE",
+        f"the joining node has rule {dialer.rule!r} with codec {dialer.codec!r}, but the swarm has rule "
+        f"{listener.rule!r} with codec {listener.codec!r}; ask its owner for that rule, and pass it to join(rule=...) "
+        "in a gossip newer than 0.4.0",
+    )
 
 
 REVOKED = (

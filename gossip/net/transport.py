@@ -38,7 +38,7 @@ from gossip.net.security import (
     spec_hash,
 )
 from gossip.net.sockets import Intake
-from gossip.protocol.interface.messages import Greeting
+from gossip.protocol.interface.messages import DEFAULT_CODEC, Greeting
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
     AddressChanged,
@@ -77,13 +77,16 @@ class ZmqTransport:
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
         name: str = "",
+        rule: str = "",
+        codec: str = DEFAULT_CODEC,
     ) -> None:
         """advertise: replaces the address listened on, also by "none". kind_of: names received frames in the ledger.
 
         detour: another way to peers that we cannot reach directly. name: told to every peer; it must pass `is_name`.
+        rule, codec: their names. Nodes with others get no link; a client has no rule, and may link to any node.
         """
         self.key = keys.public
-        self._greeting = Greeting(version=__version__, name=name)
+        self._greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
         advertise = typed_addresses(advertise)
         self.address = self._own = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._mapped = ""

@@ -159,7 +159,7 @@ def decode_header(frame: bytes, spec_hash: bytes) -> Header:
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
-    """At most 189 bytes."""
+    """At most 239 bytes."""
     return msgpack.packb(_values(greeting))
 
 

@@ -43,7 +43,7 @@ def test_a_newcomer_with_a_ticket_is_given_key_and_spec_and_then_is_a_member(mak
     member, newcomer, third = make_node(), make_node(is_member=False), make_node()
     with running(member, third):
         welcome = join_swarm(newcomer, ticket_of(member))
-    assert welcome == Welcome(member.key, SWARM_KEY, SPEC, Greeting(version=gossip.__version__))
+    assert welcome == Welcome(member.key, SWARM_KEY, SPEC, Greeting(version=gossip.__version__, rule=""))
     newcomer.said.clear()
     poll_until(lambda: newcomer.all(LinkUp), newcomer)  # handed on to the engine
     assert newcomer.all(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]

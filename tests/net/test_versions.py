@@ -160,7 +160,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
 def test_a_longer_header_hello_and_greeting_are_read() -> None:
     assert wire.decode_header(RECORDED["header"] + b"later", SPEC_HASH).lag == 5
     assert security.parse_hello(RECORDED["hello"] + b"later") == security.parse_hello(RECORDED["hello"])
-    greeting = wire.decode_greeting(msgpack.packb([1 << 40 | 1, "0.9.0", "Anna", ["later"]]))
+    greeting = wire.decode_greeting(msgpack.packb([1 << 40 | 1, "0.9.0", "Anna", "gossip", "lattice", ["later"]]))
     assert greeting.name == "Anna" and greeting.supports(msg.Feature.IGNORES_UNKNOWN)
     assert not greeting.supports(msg.Feature.LISTS_GREETINGS)
 
@@ -202,8 +202,8 @@ def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> N
     def heard_by(node: LoopbackNode) -> list[msg.Greeting]:
         return [event.greeting for event in node.all(LinkUp)]
 
-    assert heard_by(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert")]
-    assert heard_by(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest)]
+    assert heard_by(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert", rule="")]
+    assert heard_by(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest, rule="")]
     assert dialer.ledger.totals()["sent"]["handshake"] == listener.ledger.totals()["received"]["handshake"]
 
 

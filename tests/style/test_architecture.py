@@ -39,8 +39,8 @@ MAY_IMPORT = {
     "net": "identity protocol spec util __version__",
     "engine": "net.ledger net.wire observe protocol",
     "runs": "backbones data history models net.ledger observe process protocol spec training util __version__",
-    "live": "backbones codec data engine history identity kernels mixing models net observe protocol runs spec thanks "
-    "training util __version__",
+    "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
+    "thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol runs spec training util",
     "torch": "kernels loop mixing protocol",
     "ui": "history live observe protocol.interface.routes runs spec",

@@ -96,8 +96,11 @@ class Greeting:
     features: int = FEATURES  # a bit for each Feature
     version: str = ""  # of gossip
     name: str = ""  # that its user chose
+    rule: str = DEFAULT_RULE  # the name of its update rule; "" for a client, which does not train
+    codec: str = DEFAULT_CODEC
 
     def __post_init__(self) -> None:
+        _require((not self.rule or is_rule_name(self.rule)) and is_rule_name(self.codec), "not a rule and a codec")
         _require(0 <= self.features < 2**64, "features are out of range")
         _require_version_and_name(self.version, self.name)
 

@@ -1,0 +1,56 @@
+"""Adds a compressor, and plots its bytes against accuracy beside the default's and float32's. Downloads no data.
+
+pip install matplotlib; python examples/compressor.py
+"""
+
+import tempfile
+
+import numpy as np
+
+import gossip
+from gossip.codec import Compressor, Float32, Lattice
+from gossip.rule import Rule
+
+
+class Signs(Compressor):
+    """Offers 8 bits per value. Answers with the signs of the update, and its mean size in each block."""
+
+    name, bits = "signs", 8.125  # the larger message: 256 bytes and a float32 per block
+
+    def offer(self, values, rng):
+        scales = np.abs(values).max(axis=1, keepdims=True) / 127 + 1e-30
+        return scales.astype("<f4").tobytes() + np.rint(values / scales).astype(np.int8).tobytes()
+
+    def answer(self, offer, values, rng):
+        scales = np.frombuffer(offer, "<f4", len(values))[:, None]
+        theirs = scales * np.frombuffer(offer, np.int8, offset=scales.nbytes).reshape(values.shape)
+        update = (theirs - values) / 2
+        return np.abs(update).mean(axis=1).astype("<f4").tobytes() + np.packbits(update > 0).tobytes()
+
+    def apply(self, answer, blocks):
+        sizes = np.frombuffer(answer, "<f4", blocks)[:, None]
+        is_up = np.unpackbits(np.frombuffer(answer, np.uint8, offset=sizes.nbytes)).reshape(blocks, -1)
+        return np.where(is_up, sizes, -sizes)
+
+
+def curve(codec, samples=60_000, nodes=4):
+    """Megabytes sent per node, and accuracy in percent, during a run. All codecs exchange at the same pace."""
+    digits = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
+    pace = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
+    with tempfile.TemporaryDirectory() as folder:
+        rule = Rule(codec=codec)
+        run = gossip.simulate(digits, pace, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run")
+        return np.array([(each["bytes_sent"] / nodes / 1e6, 100 * each["accuracy_mean"]) for each in run.moments()]).T
+
+
+if __name__ == "__main__":
+    import matplotlib.pyplot as plt
+
+    for codec in (Lattice(), Signs(), Float32()):
+        megabytes, accuracy = curve(codec)
+        print(f"{codec.name:8} {accuracy[-1]:.1f} % with {megabytes[-1]:.1f} MB per node")
+        plt.semilogx(megabytes, accuracy, marker=".", label=codec.name)
+    plt.gca().set(xlabel="MB sent per node", ylabel="held-out accuracy (%)", title="Four nodes learn digits")
+    plt.legend()
+    plt.savefig("compressor.png", dpi=150)
+    print("wrote compressor.png")

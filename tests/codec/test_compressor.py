@@ -1,0 +1,206 @@
+"""A codec of three pure functions gets all that the default one has, and no peer's bytes can spoil x through it."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+import gossip
+from gossip.codec import Codec, Float32, Lattice
+from gossip.codec.offer import MODEL_BLOCKS_MAX
+from gossip.errors import PeerError, SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.mixer import Mixer
+from gossip.mixing.policy import Policy
+from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.update import Update
+from gossip.protocol.ending.final_averaging import exchanges_for
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, Header, PayloadKind
+from gossip.protocol.settings import RunSettings
+from gossip.rule import Rule
+from gossip.training.effect_stages import EffectStages
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
+example = runpy.run_path(str(EXAMPLE))
+FLOAT32, SIGNS = Float32(), example["Signs"]()
+DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
+each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
+
+
+class Recording(Policy):
+    share = 1.0
+
+    def share_of(self, update: Update) -> float:
+        return self.share
+
+    def learn(self, update: Update, failed: Any) -> None:
+        self.change = update.change
+
+
+class Side:
+    """A model that has moved from 1, and talks in bytes."""
+
+    def __init__(self, codec: Codec, seed: int, blocks: int = 4, **named: Any) -> None:
+        self.x, self.policy = np.ones(blocks * BLOCK, np.float32), Recording()
+        self.mixer: Any = Mixer(self.x, seed, policy=self.policy, codec=codec, **named)
+        self.x += np.random.default_rng(seed).standard_normal(self.x.size, np.float32) / 10
+        self.coder, self.before = self.mixer.coder, self.x.copy()
+        self.momentum: Any = None
+
+    def offer(self) -> bytes:
+        self.sent = self.mixer.offer(self.x, 1.0, False, self.momentum)
+        return self.coder.encode_offer(self.sent).body
+
+    def answer(self, body: bytes, unmoved: Any = None) -> bytes:
+        self.given, _ = self.mixer.respond(self.x, self.coder.decode_offer(body), self.momentum, unmoved)
+        return self.coder.encode_answer(self.given).body
+
+    def apply(self, body: bytes) -> Any:
+        answer = self.coder.decode_answer(body, self.sent.offered)
+        return self.mixer.apply(self.x, self.sent.offered, answer, self.momentum, was_given_up=self.momentum is None)
+
+
+def pair(codec: Codec = FLOAT32, **named: Any) -> tuple[Side, Side]:
+    return Side(codec, 1, **named), Side(codec, 2, **named)
+
+
+def test_float32_ends_at_the_mean() -> None:
+    i, j = pair()
+    done = i.apply(j.answer(i.offer()))
+    assert np.allclose([i.x, j.x, i.mixer.ref, j.mixer.ref], (i.before + j.before) / 2)
+    assert done.relative_distance == pytest.approx(np.linalg.norm(i.before - j.before) / np.linalg.norm(i.before), 1e-4)
+
+
+@each_codec
+@pytest.mark.parametrize("share", [1.0, 0.5, 0.0])
+def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
+    """Also where the responder's defence drops a part, and a block waits for a crossing offer."""
+    i, j = pair(codec)
+    j.policy.share = share
+    i.apply(j.answer(i.offer(), np.arange(4) == 1))
+    assert np.array_equal(i.policy.change, -j.policy.change) and not i.policy.change[1].any()
+    assert all(np.allclose(side.x, side.before + side.policy.change.ravel()) for side in (i, j))
+    assert (np.linalg.norm(i.x - j.x) < 0.99 * np.linalg.norm(i.before - j.before)) == (share > 0)
+
+
+def test_frozen_numbers_stay_and_variances_widen() -> None:
+    frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
+    i, j = pair(frozen=frozen, variances=RunningVariances([(slice(400, 401), slice(900, 901))]))
+    i.x[[400, 900]], j.x[[400, 900]] = (0, 1), (4, 1)
+    i.apply(j.answer(i.offer()))
+    assert all(np.array_equal(side.x[:300], side.before[:300]) and side.x[900] == 5 for side in (i, j))
+
+
+def test_blocks_fail_one_by_one() -> None:
+    """One is far away, one is NaN at the responder, and one became infinite while the answer was under way."""
+    i, j = pair()
+    i.momentum, j.momentum = i.x - 1, j.x - 1
+    i.x[0], j.x[BLOCK] = 1e5, np.nan
+    answer = j.answer(i.offer())
+    i.x[2 * BLOCK] = np.inf
+    done = i.apply(answer)
+    assert (done.failed, done.momentum_mixed) == (3, 1)
+    assert j.x[0] == j.before[0] and i.x[BLOCK] == i.before[BLOCK] and np.isfinite(i.policy.change).all()
+
+
+@pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
+def test_a_large_model_takes_several_bodies(codec: Codec) -> None:
+    """Each leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
+    i, j = pair(codec, blocks=4_000)
+    j.policy.share = 0.7  # so the dropped bitmap is random
+    offer = i.offer()
+    assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
+    settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)
+    assert 100 <= exchanges_for(100 * i.sent.blocks.size * BLOCK, settings.last_bits) <= 120
+
+
+@pytest.mark.parametrize(
+    ("size", "value"), [(1024, np.nan), (1024, np.inf), (1024, 3e38), (0, 0), (1023, 0), (2048, 0)]
+)
+def test_a_bad_payload_never_reaches_x(size: int, value: float) -> None:
+    (i, j), payload = pair(), np.full(size, value, "<f4").tobytes()
+    j.answer(i.offer())
+    with pytest.raises(PeerError):
+        i.answer(j.coder.encode_offer(i.sent._replace(payload=payload)).body)
+    with pytest.raises(PeerError):
+        i.apply(j.coder.encode_answer(j.given._replace(payload=payload)).body)
+    assert np.array_equal(i.x, i.before)
+
+
+def test_a_damaged_body_is_refused_or_harmless() -> None:
+    i, j = pair(SIGNS)
+    offer = i.offer()
+    for body, read in ((offer, i.answer), (j.answer(offer), i.apply)):
+        for place in range(80):
+            for damaged in (body[:place], body[:place] + b"\xff" + body[place + 1 :]):
+                i.x[:] = i.before
+                try:
+                    read(damaged)
+                except PeerError:
+                    assert np.array_equal(i.x, i.before)
+                assert np.abs(i.x).max() < 100
+
+
+def test_an_offer_that_fails_on_the_trainers_thread_does_not_end_the_node() -> None:
+    i, j = pair()
+    i.offer()
+    replica = SimpleNamespace(mixer=j.mixer, frozen=j.mixer.frozen, respond=lambda it, *_: j.mixer.respond(j.x, it))
+    body = i.coder.encode_offer(i.sent._replace(payload=b"short")).body
+    effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
+    decode, mix, _ = EffectStages(SimpleNamespace(replica=replica)).chain(effect)  # type: ignore[arg-type]
+    assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
+
+
+@pytest.mark.parametrize(("theirs", "ours"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
+def test_messages_of_another_codec_are_refused_by_name(theirs: Codec, ours: Codec) -> None:
+    (i, j), reader = pair(theirs), Side(ours, 3)
+    reader.offer()
+    for body, read in ((i.offer(), reader.answer), (j.answer(i.offer()), reader.apply)):
+        with pytest.raises(PeerError, match=f"codec '{theirs.name}', expected '{ours.name}'"):
+            read(body)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "why"),
+    [
+        ({"name": "two words"}, "1 to 24 letters"),
+        ({"name": "lattice"}, "and not 'lattice'"),
+        ({"bits": 0}, "bits per parameter"),
+        ({"bits": 16}, "returned 8192 bytes"),
+        ({"offer": lambda self, values, rng: values}, "returned ndarray"),
+        ({"answer": lambda *_: 1 / 0}, "ZeroDivisionError"),
+        ({"apply": lambda *_: np.zeros(3)}, "shape"),
+        ({"apply": lambda self, _, blocks: np.random.default_rng().random((blocks, BLOCK))}, "two updates"),
+    ],
+)
+def test_a_mistake_in_a_compressor_is_named_before_training(mistake: dict[str, Any], why: str) -> None:
+    with pytest.raises(SpecError, match=f"Mine.*{why}"):
+        Side(type("Mine", (Float32,), mistake)(), 1)
+
+
+def test_simulate_says_what_it_cannot_run() -> None:
+    with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
+        gossip.simulate(DIGITS, rule=FLOAT32)  # type: ignore[arg-type]
+    with pytest.raises(SpecError, match="'flip' needs the lattice codec"):
+        gossip.simulate(DIGITS, rule=Rule(codec=FLOAT32), bad="1:flip")
+
+
+def test_a_swarm_joins_trains_and_ends_with_one_model(tmp_path: Path) -> None:
+    adam = {"train.optimizer": "adamw", "train.learning_rate": 0.003, "data.shards": 2}
+    run = gossip.simulate(DIGITS, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run")
+    first, second = (node["accuracy"] for node in run.nodes)
+    assert first == pytest.approx(second, abs=0.001) and first > 0.3
+
+
+@pytest.mark.slow
+def test_the_example_is_short_and_trains() -> None:
+    megabytes, accuracy = example["curve"](SIGNS, samples=6_000, nodes=2)
+    assert megabytes[-1] > 0 and accuracy[-1] > 30 and len(EXAMPLE.read_text().splitlines()) <= 60

@@ -1,0 +1,95 @@
+"""No link opens between nodes whose rules or codecs have different names."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from gossip import spec
+from gossip.codec import Float32
+from gossip.errors import NetworkError, PeerError, SpecError
+from gossip.live.node_start import LiveNode, NodeOptions, machine_of, open_transport
+from gossip.loop.member import LoopMember
+from gossip.net import security, wire
+from gossip.net.join import join_swarm
+from gossip.net.ledger import Ledger
+from gossip.net.tickets import Ticket
+from gossip.protocol.interface import messages as msg
+from gossip.rule import Rule
+from tests.loop.numbers import Weights, model, options
+
+OPTIONS = NodeOptions(listen="127.0.0.1:0")
+
+
+def node(rule: Rule | None) -> LiveNode:
+    return LiveNode(security.KeyPair.new(), OPTIONS, machine_of(OPTIONS, None, joins=False), None, rule)
+
+
+@contextlib.contextmanager
+def swarm(rule: Rule | None) -> Iterator[Ticket]:
+    def serve() -> None:
+        while not is_over.is_set():
+            first.transport.poll(0.01)
+
+    with node(rule) as first:
+        first.enter(spec.load("mnist-mlp"), None)
+        is_over, thread = threading.Event(), threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield first.entry.ticket([(first.transport.address, first.transport.key)])
+        finally:
+            is_over.set()
+            thread.join()
+
+
+@pytest.mark.parametrize("older_end", ["accepting", "dialing"])
+@pytest.mark.parametrize("rule", [Rule(name="mine"), Rule(codec=Float32())])
+def test_a_joiner_is_told_both_names(rule: Rule, older_end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either end's check is enough, since version 0.4.0 has none."""
+    monkeypatch.setattr(f"gossip.net.{older_end}.rule_refusal", lambda *greetings: None)
+    why = f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"
+    with swarm(None) as ticket, node(rule) as joiner, pytest.raises(NetworkError, match=why):
+        joiner.enter(None, ticket)
+
+
+@pytest.mark.parametrize(("theirs", "ours"), [(None, Rule()), (Rule(name="my_rule-2", codec=Float32()),) * 2])
+def test_the_same_names_and_clients_get_in(theirs: Rule | None, ours: Rule) -> None:
+    client = open_transport(security.KeyPair.new(), OPTIONS, Ledger())
+    with swarm(theirs) as ticket, node(ours) as joiner, contextlib.closing(client):
+        joiner.enter(None, ticket)
+        assert join_swarm(client, ticket).greeting.rule == ours.name
+
+
+def test_a_member_that_comes_back_with_another_rule_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It needs no ticket, and would otherwise train on alone."""
+    with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
+        with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers") as other:
+            past = other.saved()
+        monkeypatch.setattr("gossip.live.node_start._names_of", lambda rule: ("mine", "lattice"))
+        with pytest.raises(NetworkError, match=r"BAD_RULE.*'mine'"):
+            LoopMember(model(Weights()), options(tmp_path / "b", past=past), 0, "numbers")
+
+
+def test_default_names_are_not_sent_and_the_longest_fit() -> None:
+    assert wire.encode_greeting(msg.Greeting(7, "0.4.0", "Anna")) == msgpack.packb([7, "0.4.0", "Anna"])
+    a, b = (
+        msg.Greeting(2**64 - 1, "1" * msg.VERSION_CHARS_MAX, "\U0001f600" * msg.NAME_CHARS_MAX, name, name)
+        for name in ("a" * msg.RULE_NAME_CHARS_MAX, "b" * msg.RULE_NAME_CHARS_MAX)
+    )
+    refusal = security.rule_refusal(a, b)
+    assert len(security.routing_id_with(a)) <= 255
+    assert refusal and security.parse_reply(security.encode_refusal(refusal), b"") == refusal
+
+
+@pytest.mark.parametrize("name", ["x" * 25, "\x1b[2J", "two words"])
+def test_a_name_is_short_plain_text(name: str) -> None:
+    for names in ((name, "lattice"), ("gossip", name)):
+        with pytest.raises(PeerError):
+            wire.decode_greeting(msgpack.packb([7, "", "", *names]))
+    with pytest.raises(SpecError):
+        node(Rule(name=name))
