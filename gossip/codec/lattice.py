@@ -109,6 +109,10 @@ class LatticeCoder(Coder):
             self.ranges[blocks] = np.maximum(self.ranges[blocks], np.float32(range_kept) * before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
+        if not np.count_nonzero(answer.failed):  # so none was asked for
+            self._unreadable.on_failed(offered.blocks[:0], peer)  # gives a new peer its bit
+            self._unreadable.on_read_by(offered.blocks, peer)
+            return ()
         blocks, asked, failed, taken = offered.blocks, offered.range_codes == ASKS_FOR_VALUES, answer.failed, []
         if answer.copies is not None and is_trusted:
             places = self._unreadable.take(x, self._ref, self.ranges, blocks, answer, np.flatnonzero(asked))
@@ -116,8 +120,7 @@ class LatticeCoder(Coder):
             failed[places] = False
         self._unreadable.on_failed(blocks[failed & ~asked], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
-        if offered.lost:  # one that was asked for in vain is offered as usual again
-            self._unreadable.on_read(blocks[asked])
+        self._unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
         return tuple(taken)
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:

@@ -134,7 +134,7 @@ class Mixer:
 
         Returns None if no block can be offered: each is in flight, frozen or not finite.
         fraction: share of the blocks that are not frozen, 0 < fraction <= 1; as far as one body holds them.
-        momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8, unless the codec has its own.
+        momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8, for the lattice codec.
         skip_in_flight: leave out blocks whose answer is awaited. Otherwise the same difference is halved several times,
         and swarms diverge at a round trip of two exchange periods. Leaving them out costs nothing below one period, and
         at most 0.45 point of accuracy up to two (analysis/exchange_convergence.py).

@@ -129,6 +129,9 @@ def join_swarm(
                 transport.become_member(welcome.swarm_key, welcome.spec or spec)
                 transport.put_back(happened)
                 return welcome
+    for refusal in (each for seed in seeds.values() for each in seed.refused.values()):
+        if refusal.code == "BAD_RULE":  # every member says the same
+            raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
     if any(seed.is_final for seed in seeds.values()):
         advice = ""
