@@ -27,7 +27,7 @@ import math
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -36,7 +36,6 @@ from lab import main_of
 
 import gossip
 from gossip.protocol import node, progress
-from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.exchanging.rate_scale import RateScale
@@ -67,10 +66,8 @@ class NearPacing(Pacing):
     regions: Mapping[bytes, int]  # of all nodes, by key; set by `rule`, as is the next one
     how_often: float
 
-    def __init__(
-        self, exchanges: Exchanges, settings: NodeSettings, run_size: Callable[[], RunSize], scale: RateScale
-    ) -> None:
-        super().__init__(exchanges, settings, run_size, scale)
+    def __init__(self, exchanges: Exchanges, settings: NodeSettings, scale: RateScale) -> None:
+        super().__init__(exchanges, settings, scale)
         self._own = self.regions[settings.key]
         near = sum(region == self._own for region in self.regions.values()) - 1
         self._far_weight = far_weight(self.how_often, near, len(self.regions) - 1 - near)

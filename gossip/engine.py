@@ -124,7 +124,6 @@ class Engine:
             **dict.fromkeys(
                 (
                     ev.StartTraining, ev.StopTraining, ev.SetProgress, ev.SetLearningRate, ev.SetRateScale,
-                    ev.SetNonIid,
                     ev.SetPeriod, ev.SetBatch,
                     ev.PickBlocks, ev.Respond, ev.Apply, ev.GiveUp, ev.Forget, ev.ReadFragment, ev.LoadFragment,
                     ev.CompareDonors, ev.TakeFragments, ev.DropFragments, ev.Evaluate,

@@ -95,6 +95,8 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
             inverse = 1 / math.sqrt(max(np.float32(0), statistics[channels + c]) + EPSILON)
             r = min(max(math.sqrt(variance + EPSILON) * inverse, 1 / R_MAX), R_MAX)
             d = min(max((mean - statistics[c]) * inverse, -D_MAX), D_MAX)
+            strength = layer.renormalises / 100
+            r, d = 1 + strength * (r - 1), strength * d
         kept[R * channels + c], kept[D * channels + c] = r, d
 
 

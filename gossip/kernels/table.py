@@ -21,7 +21,7 @@ TABLE_ROW = np.dtype(
             *("input_grads_at", "output_grads_at", "other_grads_at"),  # likewise
             *("needs_gradient", "needs_input_grads", "needs_other_grads"),
             "keeps_statistics",  # a frozen batch normalisation: uses its running statistics in training, too
-            "renormalises",  # a batch normalisation is batch renormalisation in this step
+            "renormalises",  # how far a batch normalisation is batch renormalisation in this step, in per cent
             *("start", "finish", "other_start", "other_finish"),  # how gradients are written: constants of tile.py
             *("prepared_at", "winograd"),  # in prepared; winograd: 0, 2 or 4, the m of F(m x m, kernel x kernel)
             *("height", "width", "channels", "kernel", "stride", "padding", "out_height", "out_width", "out_channels"),

@@ -28,12 +28,12 @@ class Frozen:
         still = np.flatnonzero(~moves[:dim])
         self._beside = still[~self.blocks[still // BLOCK]]
         edges = np.flatnonzero(np.diff(moves[:dim], prepend=True, append=True))
-        self._spans = [slice(int(start), int(end)) for start, end in edges.reshape(-1, 2)]
+        self.spans = [slice(int(start), int(end)) for start, end in edges.reshape(-1, 2)]
 
     @property
     def any(self) -> bool:
         """Whether any parameter is frozen."""
-        return bool(self._spans)
+        return bool(self.spans)
 
     def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
         """On leaving the context, restore the frozen numbers in blocks that are exchanged."""
@@ -49,5 +49,5 @@ class Frozen:
     def copy(self, source: NDArray[np.float32], *vectors: NDArray[np.float32]) -> None:
         """Copy all frozen numbers from `source`, float32[>= dim], to the vectors."""
         for vector in vectors:
-            for span in self._spans:
+            for span in self.spans:
                 vector[span] = source[span]

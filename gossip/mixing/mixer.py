@@ -28,6 +28,7 @@ from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.kernels.updates import transfer
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import Policy
@@ -382,6 +383,7 @@ def warm_up() -> None:
     x, y = np.ones((2, BLOCK), np.float32)
     i, j = Mixer(x), Mixer(y)
     momentum = np.ones(BLOCK, np.float32)
+    transfer(*np.zeros((2, 1, BLOCK), np.float32), 0.5)
     trust = Trust(TrustConfig())
     trust.on_gradient(x, 1.0)
     trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0))

@@ -19,13 +19,14 @@ from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
 from gossip.codec.partial_state import PartialState
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.mixer import Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
+from gossip.rule import Layout
 
 Vector = NDArray[np.float32]
 
@@ -63,25 +64,20 @@ class Replica:
         seed: int,
         shares_momentum: bool,
         running_variances: Sequence[tuple[slice, slice]] = (),
-        has_own_data: bool = False,
-        config: PolicyConfig = BUILT_IN_TRAINER,
+        buffers: Sequence[slice] = (),
+        config: PolicyConfig = DEFAULT_POLICY,
     ) -> None:
         """Builds the mixer and its policy, for any trainer.
 
         seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it.
-        running_variances: where x has the means and the variances of each batch normalisation. has_own_data: other
-        members' labels are unknown.
+        running_variances: where x has the means and the variances of each batch normalisation. buffers: where it has
+        other values that no optimizer trains.
         """
         self.x, self.frozen, self.rule = x, frozen, config.rule
         statistics = [span for both in running_variances for span in both]
-        self.policy = ExchangePolicy(
-            x.size // BLOCK,
-            config,
-            statistics,
-            has_own_data,
-            exchanged_blocks=frozen.exchanged / BLOCK,
-            is_adam=optimizer.has_second_moments,
-        )
+        untrained, exchanged = [*statistics, *buffers, *frozen.spans], frozen.exchanged // BLOCK
+        layout = Layout(x.size // BLOCK, untrained, exchanged=exchanged, is_adam=optimizer.has_second_moments)
+        self.policy = ExchangePolicy(layout, config, statistics)
         self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.

@@ -60,7 +60,7 @@ class SecondMoments(NamedTuple):
         return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
 
 
-def importance(squares: Vector, floor: float) -> Vector:
+def importance(squares: Vector, floor: float = 0.03) -> Vector:
     """How much the loss depends on each block, float32[n] with a mean of about 1: the size of its gradients.
 
     squares: float32[n * BLOCK]. floor: the least value returned. A block without gradients counts as an average one.

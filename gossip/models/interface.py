@@ -91,6 +91,7 @@ class Renormalising(Protocol):
         images: NDArray[Any],
         labels: NDArray[np.uint16],
         gradient: NDArray[np.float32],
+        strength: float = 1.0,
     ) -> float:
         """As `FlatModel.loss_and_grad`, with batch renormalisation."""
 

@@ -91,10 +91,10 @@ class Model:
         return self._loss_and_grad(x, gradient, self._samples(images, labels))
 
     def loss_and_grad_renormalised(
-        self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray
+        self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray, strength: float = 1.0
     ) -> float:
-        """`loss_and_grad` with batch renormalisation in the place of batch normalisation: kernels/norm.py."""
-        self._table["renormalises"] = 1
+        """`loss_and_grad` with batch renormalisation (kernels/norm.py). strength: from 0, none, to 1."""
+        self._table["renormalises"] = round(100 * strength)
         try:
             return self.loss_and_grad(x, images, labels, gradient)
         finally:

@@ -17,9 +17,7 @@ from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for
 from gossip.protocol.exchanging.batch_size import BatchSize
-from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
-from gossip.protocol.exchanging.non_iid_reports import NonIidReports
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACED, Pacing
 from gossip.protocol.exchanging.partners import Partners
@@ -79,8 +77,7 @@ class Node:
         # Only a founder's user has written the experiment, and scaling needs to choose the pace of exchanges.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
-        self._non_iid = NonIidReports(self.membership)
-        self.pacing = Pacing(self.exchanges, settings, self._run_size, self.rate_scale)
+        self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
@@ -380,15 +377,10 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
-        if self.settings.holds_out_own or self.settings.has_own_optimizer:
-            effects += self._non_iid.on_steps(event, now)
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
         return effects + self.pacing.on_steps(event, now)
-
-    def _run_size(self) -> RunSize:
-        return RunSize(1 + self.membership.members.living, self.progress.samples_total)
 
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
@@ -408,7 +400,7 @@ class Node:
             slots = min(OPEN_MAX, self.life.settling.exchanges)
             return self.exchanges.begin(peer, 1.0, 0.0, now, slots=slots, bits=self._last_bits())
         pace, pacing = self.pacing.decision, self.pacing
-        with_momentum = pace.with_momentum and self._has_like_optimizer(peer)
+        with_momentum = pacing.sends_moments(self.life.done) and self._has_like_optimizer(peer)
         return self.exchanges.begin(peer, pacing.share_with(peer), pacing.every_s, now, with_momentum, pace.slots)
 
     def _last_bits(self) -> int:

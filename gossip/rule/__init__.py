@@ -1,5 +1,9 @@
-"""The update rule: what a member does at a step, what it offers, and what it does at an exchange."""
+"""The update rule: what a member does at a step, what it offers, and what it does at an exchange.
 
-from gossip.rule.rule import Rule
+docs/algorithm.md explains it, and how to replace it.
+"""
 
-__all__ = ["Rule"]
+from gossip.rule.layout import Layout
+from gossip.rule.rule import Controls, Rule, State
+
+__all__ = ["Controls", "Layout", "Rule", "State"]

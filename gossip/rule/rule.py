@@ -1,16 +1,169 @@
-"""The update rule of a swarm."""
+"""The update rule that ships: sparse pairwise averaging, with corrections that grow with the measured heterogeneity.
+
+For one member with the model x. disagreement.py measures the period tau, the spread q and the persistence rho.
+
+    heterogeneity   h = clip((rho - rho_iid) / (rho_full - rho_iid), 0, 1)
+    step            x += the optimizer's step, at `rate` times its learning rate
+                    x += a c;   c -= a c;   a = 1 / (correction_periods (tau + 1))
+    offer           the blocks with the largest |x - x at their last exchange|^2, times sqrt(v) under Adam;
+                    (1 - h) share_per_spread q + h share_max of the model per step
+    exchange        d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d;   c += h correction d
+
+c is a control variate (SCAFFOLD, Karimireddy et al. 2020, arXiv 1910.06378) that is learnt from the updates, as
+quasi-global momentum is (Lin et al. 2021, arXiv 2102.04761), so it costs no bytes. At h = 0 the rule is plain averaging.
+"""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from numbers import Real
+from typing import NamedTuple
+
+import numpy as np
 
 from gossip.codec.interface import Codec
 from gossip.codec.lattice import LATTICE
+from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.updates import transfer
+from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
+from gossip.rule.disagreement import Disagreement
+from gossip.rule.layout import Blocks, Floats, Layout
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass
+class State:
+    """One member's state. A rule of your own may subclass it, or add attributes."""
+
+    layout: Layout
+    measured: Disagreement
+    correction: Floats | None = None  # c, float32[blocks, BLOCK]; None while h is 0
+
+
+class Controls(NamedTuple):
+    """What the rule asks of the trainer and of the node, until its next step."""
+
+    share: float  # of the model to offer per step, above 0; CPU time, delay and bandwidth may allow less
+    heterogeneity: float = 0.0  # h, 0 to 1
+    rate: float = 1.0  # factor on the learning rate
+    renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
+    second_moments: float = 0.0  # offers per step that carry Adam's second moments
+    range_kept: float = 0.0  # the least share of a block's range that an exchange leaves, for the lattice codec
+
+
+@dataclass(frozen=True, kw_only=True)
 class Rule:
-    """Members train together only if their rules have the same name, and their codecs too."""
+    """Settings, and the functions that use them. To change the rule, subclass it and give it another name.
 
-    name: str = "gossip"
+    One rule may serve many members, so all that changes belongs in the `State`. Members train together only if their
+    rules have the same name, and their codecs too. Raises SpecError for a setting that is out of range.
+    """
+
+    name: str = DEFAULT_RULE
     codec: Codec = LATTICE
+
+    # The measurement. A window covers the memory of momentum, and IID members stay below the lower persistence.
+    window_steps: int = 10
+    memory_windows: float = 4.0
+    persistence_iid: float = 0.15
+    persistence_full: float = 0.4
+
+    # The share of the model to offer per step. Bytes are in proportion to it.
+    share_per_spread: float = 0.5
+    share_max: float = 0.11
+
+    # Each update is repeated so many times (0: never), spread over so many periods. Members oscillate if the first
+    # number is not well below the second.
+    correction: float = 1.5
+    correction_periods: float = 3.0
+
+    # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
+    # by up to this factor (1: not at all), as far as the period allows.
+    adam_rate: float = 4.0
+    adam_period: float = 64.0  # from which the factor is 1
+    second_moments: float = 0.125  # offers per step that carry them; each is half as large again
+    importance: bool = True  # under Adam all values move about equally far, so prefer blocks with large gradients
+
+    annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
+    renormalisation: bool = True  # else a batch's statistics tell the network whose classes to expect
+    range_kept: float = 0.97  # non-IID drift comes in bursts, and a block beyond its range is not mixed
+
+    def init(self, layout: Layout) -> State:
+        """The state of a member that starts."""
+        return State(layout, Disagreement(layout, self.window_steps, self.memory_windows))
+
+    def heterogeneity(self, state: State) -> float:
+        """h: 0 for IID data, up to 1."""
+        excess = state.measured.persistence - self.persistence_iid
+        return min(1.0, max(0.0, excess / (self.persistence_full - self.persistence_iid)))
+
+    def step(self, state: State, x: Floats, steps: int) -> None:
+        """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK], changed in place."""
+        state.measured.on_steps(x, steps)
+        if state.correction is not None:
+            per_step = 1 / (self.correction_periods * (state.measured.period + 1))
+            transfer(state.correction, x, 1 - (1 - per_step) ** steps)
+
+    def offer(self, state: State, drift: Floats, importance: Floats | None) -> Floats:
+        """Scores, float32[blocks] and not negative: the blocks with the highest ones are offered.
+
+        drift: float32[blocks], the squared distance that each has moved since its last exchange. importance:
+        float32[blocks], the size of its gradients relative to the mean; None unless the optimizer is Adam.
+        """
+        return drift * importance if self.importance and importance is not None else drift
+
+    def exchange(self, state: State, blocks: Blocks, update: Floats) -> None:
+        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
+        state.measured.on_update(blocks, update)
+        if not (gain := self.correction * self.heterogeneity(state)):
+            state.correction = None
+            return
+        if state.correction is None:
+            state.correction = np.zeros((state.layout.blocks, BLOCK), np.float32)
+        state.correction[blocks] += np.float32(gain) * update
+
+    def controls(self, state: State, progress: float) -> Controls:
+        """What holds for the next step. progress: of the run, 0 to 1."""
+        h, measured = self.heterogeneity(state), state.measured
+        for_noise = self.share_per_spread * measured.spread if measured.spread else self.share_max / 2
+        rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
+        if state.layout.is_adam:
+            rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
+        return Controls(
+            share=min(self.share_max, (1 - h) * for_noise + h * self.share_max),
+            heterogeneity=h,
+            rate=(1 - h) + h * rate,
+            renormalisation=h * self.renormalisation,
+            second_moments=h * self.second_moments,
+            range_kept=h * self.range_kept,
+        )
+
+    def reset(self, state: State) -> None:
+        """x was replaced, or updates were taken back: forget what belongs to the earlier x."""
+        state.correction = None
+
+    def __post_init__(self) -> None:
+        if not is_rule_name(self.name):
+            raise SpecError(f"Rule(name={self.name!r}): expected {RULE_NAME_FORM}")
+        if not isinstance(self.codec, Codec):
+            raise SpecError(f"Rule(codec={self.codec!r}): expected a gossip.codec.Codec, such as Float32()")
+        for name, (least, most) in _LIMITS.items():
+            value = getattr(self, name)
+            if not (isinstance(value, Real) and least <= float(value) <= most):
+                expected = f"a number from {least:g} to {most:g}"
+                expected = "True or False" if isinstance(getattr(Rule, name), bool) else expected
+                raise SpecError(f"Rule({name}={value!r}): expected {expected}")
+        if self.persistence_iid >= self.persistence_full:
+            given = f"persistence_iid={self.persistence_iid}, persistence_full={self.persistence_full}"
+            raise SpecError(f"Rule({given}): expected the first below the second")
+
+
+_LIMITS: dict[str, tuple[float, float]] = {
+    **dict.fromkeys(("window_steps", "memory_windows", "correction_periods", "adam_rate", "adam_period"), (1, 10_000)),
+    **dict.fromkeys(("second_moments", "importance", "annealing", "renormalisation", "range_kept"), (0, 1)),
+    **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
+    "share_per_spread": (0.001, 10_000),
+    "share_max": (0.0001, 1),
+    "correction": (0, 100),
+}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 
 
@@ -12,7 +12,7 @@ from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 class Tuning:
     """`util.overrides.with_overrides` changes a field by its name, such as "policy.trust.length_ratio_max"."""
 
-    policy: PolicyConfig = BUILT_IN_TRAINER
+    policy: PolicyConfig = DEFAULT_POLICY
     exchange: ExchangeConfig = DEFAULTS
 
 

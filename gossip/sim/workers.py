@@ -52,6 +52,7 @@ class InlineWorkers:
             self._end_of_step()
             self._is_stepping = False
             self._generation += 1
+            self._trainer.policy.on_pause()
         elif self._is_stepping and self._world.now() >= self._idle_until:
             self._waiting.append(effect)
         else:

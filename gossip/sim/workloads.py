@@ -17,7 +17,7 @@ from gossip.codec.fragment import fragment_count
 from gossip.data.store import Dataset, load_dataset
 from gossip.engine import Workers
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.models.interface import FlatModel
 from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -76,7 +76,7 @@ class Training:
     """Training with the shipped trainer, on any model."""
 
     def __init__(
-        self, experiment: Experiment, model: FlatModel, dataset: Dataset, policy: PolicyConfig = BUILT_IN_TRAINER
+        self, experiment: Experiment, model: FlatModel, dataset: Dataset, policy: PolicyConfig = DEFAULT_POLICY
     ) -> None:
         self.model, self.dataset = model, dataset
         self._experiment, self._policy = experiment, policy
@@ -139,7 +139,7 @@ class Training:
 class StandIn(Training):
     """Training on a quadratic loss of a few blocks, which stand for all parameters of the experiment's model."""
 
-    def __init__(self, experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> None:
+    def __init__(self, experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> None:
         classes = len(experiment.recipe.classes)
         parameters = sum(layer.parameters for layer in experiment.layers)
         super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes), policy)
@@ -173,12 +173,12 @@ class Talking:
         return iter(())
 
 
-def _real(experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> Workload:
+def _real(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     return Training(experiment, model_of(experiment), dataset, policy)
 
 
-def _quadratic(experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) -> Workload:
+def _quadratic(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
     """A quadratic loss, with the experiment's shards, rates and message sizes."""
     train = msgspec.structs.replace(experiment.train, augment=())
     data = msgspec.structs.replace(experiment.data, sample="")  # of a data set that is not loaded
@@ -189,5 +189,5 @@ def _quadratic(experiment: Experiment, policy: PolicyConfig = BUILT_IN_TRAINER) 
 WORKLOADS: dict[str, Callable[..., Workload]] = {
     "real": _real,
     "quadratic": _quadratic,
-    "none": lambda experiment, policy=BUILT_IN_TRAINER: Talking(experiment),
+    "none": lambda experiment, policy=DEFAULT_POLICY: Talking(experiment),
 }

@@ -98,7 +98,6 @@ class EffectStages:
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
             ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
             ev.SetRateScale: lambda e: [self._on_trainer(lambda: setattr(trainer, "rate_scale", e.factor))],
-            ev.SetNonIid: lambda e: [self._on_trainer(lambda: replica.policy.on_non_iid_reported(e.is_reported))],
             ev.SetBatch: lambda e: [self._on_trainer(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,

@@ -56,9 +56,6 @@ class AnyTrainer(Protocol):
     longest_gap_s: float  # longest time between two steps since the start
     exchange_cpu: ExchangeCpu  # the workers add to it
 
-    @property
-    def are_data_alike(self) -> bool: ...  # whether the members' data seem to be IID
-
     # The core sets these.
     period: int  # steps between two reports
     batch: int  # samples of a step
@@ -122,9 +119,6 @@ def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: floa
     """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    heterogeneity = trainer.are_data_alike, trainer.replica.mixer.policy.seems_non_iid
     measured = step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance
-    policy = trainer.replica.policy
-    return ev.StepsDone(
-        *done, *measured, *heterogeneity, is_non_iid=policy.is_non_iid, is_clearly_non_iid=policy.is_clearly_non_iid
-    )
+    controls = trainer.replica.policy.controls
+    return ev.StepsDone(*done, *measured, controls.share, controls.heterogeneity, controls.second_moments)

@@ -12,6 +12,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -25,9 +26,8 @@ from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.common_samples import CommonSamples, Samples, SharedSamples, spread
-from gossip.mixing.config import BUILT_IN_TRAINER, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.heterogeneity import are_labels_alike, entropy
 from gossip.mixing.replica import Replica
 from gossip.models.interface import (
     Diagnosing,
@@ -83,7 +83,7 @@ class Trainer:
         *,
         order_seed: int,
         shard_number: int = 0,
-        policy: PolicyConfig = BUILT_IN_TRAINER,
+        policy: PolicyConfig = DEFAULT_POLICY,
     ) -> None:
         """shard: int64[m], indices of this node's training samples, or who deals them out as they arrive.
 
@@ -104,11 +104,9 @@ class Trainer:
             seed=order_seed,
             shares_momentum=spec.shared_momentum > 0.0,
             running_variances=variances_of(model),
-            has_own_data=dataset.is_own,
             config=policy,
         )
         self.policy = self.replica.policy
-        self._spare = np.zeros(0, np.float32)  # as long as x, once drift is corrected
         self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
@@ -212,10 +210,9 @@ class Trainer:
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
         """The steps since the last report, with what was measured of them: see `steps_done`."""
         self._steps_reported = self.steps
-        if self.policy.config.offer.by_importance and (moments := self.optimizer.second_moments) is not None:
+        if (moments := self.optimizer.second_moments) is not None:
             self.policy.on_second_moments(moments.squares)
-        done = steps_done(self, loss, step_s, step_cpu_s)
-        return replace(done, epoch_samples=self.batches.sampler.epoch_samples, guess_loss=self._guess_loss)
+        return steps_done(self, loss, step_s, step_cpu_s)
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Set the swarm's progress in its run, 0 to 1, and by how much it grows with each of our steps from here on.
@@ -236,7 +233,7 @@ class Trainer:
         self._find_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self._loss_and_grad(images, labels)
-        if self.policy.trust.on_own_loss(loss, self.x, self.replica.mixer.ref):
+        if self.policy.on_own_loss(loss, self.x, self.replica.mixer.ref):
             loss = self._loss_and_grad(images, labels)
         rate = self._learning_rate()
         self.health.on_loss(self.steps, loss, rate / self.learning_rate if rate else 0.0)
@@ -245,7 +242,7 @@ class Trainer:
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
             if self.rate_scale > 1.0:  # averaging removes noise, but does not help against a steep loss
                 self.optimizer.damp(self.gradient, loss, rate, 1 / self.rate_scale)
-            self._update(rate)
+            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
                 self.health.on_dead(self.model.dead_shares())
@@ -255,21 +252,17 @@ class Trainer:
         self.retention.on_step(self.replica.mixer.ref, self.gradient)
         self.steps += 1
         self.samples += self.batch
-        self.policy.on_steps(self.steps, labels_differ=not self.are_data_alike)
         self.progress = min(1.0, self.progress + self._progress_per_step)
+        self.policy.on_steps(self.x, 1, self.progress)
         return loss
 
     def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
-        """Of our own batch, with what the policy does about non-IID data."""
-        point, drift = self.x, self.policy.drift
-        if drift is not None:
-            if not self._spare.size:
-                self._spare = np.empty_like(self.x)
-            point = np.subtract(self.x, drift.held, out=self._spare)
+        """Of our own batch, renormalised as far as the rule asks, and fully while absent classes are retained."""
         compute = self.model.loss_and_grad
-        if (self.policy.is_non_iid or self.retention.labels.size) and self._renormalising is not None:
-            compute = self._renormalising.loss_and_grad_renormalised
-        return self.retention.loss_and_grad(compute, point, images, labels, self.gradient)
+        strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
+        if strength and self._renormalising is not None:
+            compute = partial(self._renormalising.loss_and_grad_renormalised, strength=strength)
+        return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
 
     def take_snapshot(self) -> None:
         """Of each block as it was after its last exchange: our steps since then favour our own classes."""
@@ -284,18 +277,6 @@ class Trainer:
             if (momentum := self.optimizer.momentum) is not None:
                 momentum[:] = 0.0
             self.policy.on_new_state()
-
-    def _update(self, rate: float) -> None:
-        """The optimizer's step, of which drift correction holds back a share."""
-        drift, change = self.policy.drift, self._spare
-        if drift is None:
-            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
-            return
-        np.copyto(change, self.x)
-        self.optimizer.step(self.x, self.gradient, rate)  # without exchanges meanwhile: they are no steps of ours
-        np.subtract(self.x, change, out=change)
-        change *= np.float32(self.policy.shares.held)
-        drift.hold(change, slice(0, change.size))
 
     def _find_common_gradient(self) -> None:
         """Give the policy a gradient on the common samples, if it wants one."""
@@ -326,7 +307,7 @@ class Trainer:
     def _learning_rate(self) -> float:
         """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= max(self.rate_scale, self.policy.shares.rate) * scale_of_batch(self.batch, self._spec.batch_first)
+        rate *= self.policy.rate_factor(self.rate_scale) * scale_of_batch(self.batch, self._spec.batch_first)
         done = self.steps - self._ramp_from
         return rate * min(1.0, (done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
@@ -336,11 +317,6 @@ class Trainer:
         self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
         self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
         own = self._probe_labels if self._own_labels is None else self._own_labels
-        self.are_data_alike = not self._dataset.is_own and are_labels_alike(
-            own, self._probe_labels, self.policy.config.heterogeneity
-        )
-        is_weighted = self.batches.weights is not None
-        self._guess_loss = entropy(np.unique(self._probe_labels) if is_weighted else self._probe_labels)
         self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:

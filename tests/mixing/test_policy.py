@@ -10,7 +10,7 @@ import pytest
 
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import BUILT_IN_TRAINER, OfferConfig, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, OfferConfig, PolicyConfig
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.update import Update
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -22,7 +22,7 @@ DATA = quadratic_data(CLASSES)
 HONEST, BAD = [bytes([number]) * 32 for number in range(5)], b"b" * 32
 
 
-def trainer_of(label: int = 0, policy: PolicyConfig = BUILT_IN_TRAINER, is_own: bool = False, **train: str) -> Trainer:
+def trainer_of(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bool = False, **train: str) -> Trainer:
     """A node that has the samples of one class."""
     spec = TrainSpec(batch=8, learning_rate=0.01, warmup=0.0, momentum=0.0, **train)
     shard, data = np.flatnonzero(DATA.train_labels == label), replace(DATA, is_own=is_own)

@@ -6,9 +6,9 @@ import math
 from dataclasses import replace
 
 import pytest
+from gossip.protocol.exchanging.density import RunSize
 
 from gossip.protocol.exchanging.config import DEFAULTS
-from gossip.protocol.exchanging.density import RunSize
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.frequency import (
     Measurements,

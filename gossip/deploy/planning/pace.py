@@ -9,7 +9,7 @@ from gossip.deploy.planning.measured import Measured
 from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S
 from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.frequency import Decision, Measurements, decide
-from gossip.protocol.exchanging.momentum import momentum_steps_max
+from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.interface.messages import UPDATES_MAX
 from gossip.protocol.members.membership import PROBE_INTERVAL_S
 from gossip.spec import Experiment
@@ -19,10 +19,9 @@ PROBE_BYTES, UPDATE_BYTES = 45, 105  # size of a ping or its answer, and of each
 EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
 
 
-def density_wanted(found: Measured, rate: float) -> float:
-    """The density that keeps models close at this multiple of the peak learning rate, as in `RateScale`."""
-    share_per_step = (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # half of it is answered
-    return DEFAULTS.pace.ratio * share_per_step
+def share_wanted(found: Measured, rate: float) -> float:
+    """The share per step that keeps models close at this multiple of the peak learning rate, as in `RateScale`."""
+    return (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # half of it is answered
 
 
 def pace_of(
@@ -30,10 +29,11 @@ def pace_of(
 ) -> Decision:
     """How often a node exchanges. cap: bytes per second that it may send.
 
-    wanted: `density_wanted`, which counts only with `train.scaling = "members"`.
+    wanted: `share_wanted`, which counts only with `train.scaling = "members"`.
     """
     whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
-    momentum_cost = DEFAULTS.pace.momentum_cost if found.with_momentum else 1.0
+    momentum_cost = MOMENTUM_COST if found.with_momentum else 1.0
+    is_scaled = experiment.train.scaling == "members"
     figures = Measurements(
         step_s=found.step_s,
         step_cpu_s=found.step_s,
@@ -41,14 +41,14 @@ def pace_of(
         round_trip_s=_latency_s(found, round_trip_s),
         whole_bytes=(found.offer_bytes + found.answer_bytes) / found.blocks / momentum_cost,
         cap_bytes_per_s=cap,
-        momentum_steps_max=momentum_steps_max(experiment.exchange.momentum, experiment.train.shared_momentum),
+        momentum_steps_max=momentum_steps_max(
+            experiment.exchange.momentum, experiment.train.shared_momentum, is_scaled
+        ),
     )
     config, scaling = DEFAULTS.pace, DEFAULTS.scaling
-    if experiment.train.scaling == "members":
-        config = scaling.pace
-        figures = replace(figures, density_wanted=min(wanted, scaling.density_max), cpu_share=config.cpu_share)
-        if experiment.partition.kind == "iid":
-            figures = replace(figures, density=DEFAULTS.density.iid)
+    if is_scaled:
+        config = scaling.pace(config)
+        figures = replace(figures, share_wanted=wanted, cpu_share=config.cpu_share)
     every, blocks = experiment.exchange.every_steps, experiment.exchange.blocks
     return decide(figures, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
 

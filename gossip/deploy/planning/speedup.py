@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gossip.deploy.planning.measured import Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
+from gossip.deploy.planning.pace import EVALUATION_SHARE, pace_of, share_wanted, traffic_of
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
 from gossip.spec import Experiment
@@ -71,7 +71,7 @@ def _point(
     experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float, rate: float, paced_for: float
 ) -> tuple[float, float, float, float]:
     """The factor, and a step's seconds, bytes and mixed share of the model. rate, paced_for: of the schedule's peak."""
-    pace = pace_of(experiment, found, round_trip_s, cap, density_wanted(found, paced_for * ceiling(nodes)))
+    pace = pace_of(experiment, found, round_trip_s, cap, share_wanted(found, paced_for * ceiling(nodes)))
     traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
     per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
     exchanges = per_s * traffic["step_s"]  # that a node begins per step; it answers as many

@@ -10,73 +10,29 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaceConfig:
-    """How often a node exchanges, and what share of the model: frequency.py and pacing.py."""
+    """Turns the share that the rule asks for into exchanges that a node can afford: frequency.py and pacing.py."""
 
     # Steps between two exchanges. Fewer spend CPU time on small messages; more leave members unheard of for long.
     every_min: int = 2
     every_max: int = 512
-    # Steps between two exchanges divided by the share of the model in one: the value to aim at, and the value above
-    # which accuracy falls for nodes with different classes. Bytes are inversely proportional to it.
-    ratio: float = 20.5
-    ratio_max: float = 160.0
     # Share of the model in one exchange. Less is mostly headers; more leaves nothing to offer while it is in flight.
-    blocks_min: float = 0.05
+    blocks_min: float = 0.1
     blocks_max: float = 0.5
-    # Share of a core for exchanges, begun and answered ones together. Higher takes time from steps: one of the MNIST
-    # MLP costs less CPU time than an exchange (analysis/bench/exchange_cost.py prints the share).
+    # CPU time and delay may make exchanges so many times rarer than the rule asks. Higher costs accuracy.
+    slack: float = 8.0
+    # Share of a core for exchanges, begun and answered ones together. It grows to the second value with the
+    # heterogeneity, with a scaled learning rate, and where bytes set the pace. Higher takes time from steps.
     cpu_share: float = 0.05
-    cpu_share_non_iid: float = 0.15  # the same with non-IID data or members' own, where models drift apart faster
-    cpu_share_by_bytes: float = 0.2  # the same where bytes set the pace; lower leaves a slow connection partly idle
-    # The cost model. Too high values make exchanges rarer than necessary; too low ones exceed the shares above.
+    cpu_share_max: float = 0.15
+    # The cost model (analysis/bench/exchange_cost.py). Too high values make exchanges rarer than necessary.
     loop_factor: float = 2.0  # CPU time of an exchange over what the workers measure: sockets take as much again
     fixed_share: float = 0.25  # fixed CPU time, as a share of the model: measured 0.15 ms + 0.57 ms x blocks
-    momentum_cost: float = (
-        1.5  # bytes with momentum over bytes without; an exchange offers that many times fewer blocks
-    )
-    # The longest period, in steps, at which "auto" averages momentum, which covers about the last ten steps, and Adam's
-    # second moments, which cover about 1,000. Longer spends bytes on what is soon forgotten (momentum.py).
+    # The longest period, in steps, at which a scaled learning rate has momentum averaged: it covers about ten steps.
     momentum_steps_max: int = 4
-    second_moments_steps_max: int = 512
     capped_exchange_s: float = 0.2  # of an upload cap for one exchange; longer makes bursts, shorter more headers
     change_min: float = 1.3  # the pace changes only by this factor or more; lower follows noise, and fills the log
-    reassess_s: float = 1.0  # between two applications of the rule; longer reacts later
-    cost_known_from: int = 6  # exchanges after which the rule is applied at once; fewer measure the warm-up
-    step_weight: float = 0.3  # of a new step time in its moving average; higher follows faster, and is noisier
-    cost_weight: float = 0.1  # the same for bytes, CPU time and failures of exchanges
-    # A peer that answers within so many periods is chosen as often as any other, a slower one less often. Higher keeps
-    # more blocks in flight; lower mixes a distant peer's data in more slowly.
-    slow_periods: float = 4
-    busy_queue_s: float = 0.1  # queueing delay from which data chunks wait (RFC 6817); higher delays exchanges
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DensityConfig:
-    """How much the data need, as a factor on 1 / `PaceConfig.ratio`: density.py. Higher costs bytes in proportion."""
-
-    # An alarm begins where the share of failed blocks or the relative distance between models exceeds its limit, and
-    # ends when both are below a share of it. Eight nodes are 0.25 apart; an alarm there would cost a fifth more bytes
-    # for 0.2 point with non-IID shards. 32 nodes are 0.4 apart in a short run, and end 1.2 points higher with it.
-    failed_share_max: float = 0.15
-    distance_max: float = 0.4
-    alarm_ends_at: float = 0.6
-    alarm: float = 2.0  # the density during an alarm with non-IID data, and the most with IID data
-    # With IID data: the density at the largest distance so far, which peaks with the learning rate; the power of the
-    # distance by which it falls from there; and its floor. A higher power saves bytes late in a run.
-    iid: float = 0.75
-    iid_power: float = 4
-    iid_min: float = 0.04
-    # Gradient noise, which exchanges average out, falls with the loss. Below this share of a guess's loss the density
-    # falls with its square. Higher costs accuracy: four nodes on CIFAR-10, whose loss stays above it, end 3 points
-    # lower with one exchange of the model per epoch.
-    learnt_below: float = 0.25
-    loss_steps: int = 50  # over which that loss is averaged; fewer make the pace flap
-    spreads_min: int = 8  # times in a run that what a node has learnt reaches everybody; fewer lets it overfit
-    # Where updates show that members' own data are non-IID. Eight nodes with Dirichlet(0.3) end 0.7 point higher with
-    # 22 % of the model every 2 steps than with 10 %.
-    non_iid: float = 3.0
-    # Where data are known to be non-IID, if CPU time, delay and bandwidth allow it: half of the model every 2 steps.
-    # Less leaves members time to drift towards their own classes (analysis/bench/non_iid.py).
-    non_iid_wanted: float = 5.2
+    reassess_s: float = 1.0  # between two decisions, unless the rule asks for another share; longer reacts later
+    memory: int = 6  # measurements of time and bytes that are averaged; fewer follow faster, and are noisier
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,21 +51,19 @@ class ScalingConfig:
     # their models closer, and only gives up progress.
     distance_half_normalised: float = 0.25
     distance_aim: float = 0.045  # for which exchanges are paced; bytes fall with its square, and so does the gain
-    distance_max: float = 1.0  # that one exchange counts with; higher gives a bad peer more say
-    density_max: float = 10.0  # the whole model every 2 steps; more costs more CPU time than it gains
-    # In place of `ExchangeConfig.pace`. These exchanges are limited by CPU time, most of which does not depend on their
-    # size, so they are large. A higher share of a core takes more time from steps than it gains.
-    pace: PaceConfig = PaceConfig(blocks_min=0.4, blocks_max=1.0, cpu_share=0.15)
+    # In place of `PaceConfig.blocks_min`. These exchanges are limited by CPU time, most of which does not depend on
+    # their size, so they are large, up to the whole model.
+    blocks_min: float = 0.4
     # Times that the whole model is mixed, over which the distance is averaged, and in which the factor follows it. A
     # distance takes about one to respond, so less makes the factor oscillate; more reacts late.
     memory_models: float = 2.0
-    follow_models: float = 2.0
-    memory_offers: int = 12  # over which their pace is averaged; fewer are noisy, since partners are drawn at random
-    # A node is cut off without an exchange in so many usual gaps between two offers to it, of so many steps at least.
-    # Fewer happen by chance.
-    cut_off_gaps: float = 8.0
-    gap_min_steps: float = 4.0
+    # Offers over which the usual gap between two is averaged. A node without an exchange in as many gaps is cut off.
+    memory_offers: int = 12
     fall_steps: float = 10.0  # time constant of the fall where it is cut off or members are gone; momentum's is as long
+
+    def pace(self, usual: PaceConfig) -> PaceConfig:
+        """In place of `ExchangeConfig.pace`."""
+        return replace(usual, blocks_min=self.blocks_min, blocks_max=1.0, cpu_share=usual.cpu_share_max)
 
     def for_model(self, has_batch_norm: bool) -> ScalingConfig:
         """These values as they hold for a model."""
@@ -180,7 +134,6 @@ class ExchangeConfig:
     """All of the above."""
 
     pace: PaceConfig = field(default_factory=PaceConfig)
-    density: DensityConfig = field(default_factory=DensityConfig)
     scaling: ScalingConfig = field(default_factory=ScalingConfig)
     deadlines: DeadlineConfig = field(default_factory=DeadlineConfig)
     congestion: CongestionConfig = field(default_factory=CongestionConfig)

@@ -2,10 +2,8 @@
 
 `decide` is a function of measurements, which pacing.py collects.
 
-At equal bytes, frequent small exchanges are better than rare large ones: eight nodes with non-IID shards end at 95.1 %
-accuracy with a fifteenth of the model and its momentum every 2 steps, and at 94.8 % with half of the model every 8
-(analysis/bench/bytes_to_accuracy.py). Exchanges are rare and large only where one takes more CPU time than a training
-step takes, or where an answer takes many steps.
+The update rule says what share of the model to offer per step. At equal bytes, frequent small exchanges are better than
+rare large ones, so they are rare and large only where CPU time or delay demand it.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from dataclasses import dataclass, replace
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
+from gossip.protocol.interface.events import USUAL_SHARE
 
 BODY_BYTES, OFFER_SHARE = 1_000_000, 0.7  # the largest offer; and the share of offers in all bytes of exchanges
 
@@ -32,8 +31,8 @@ class Measurements:
     cap_bytes_per_s: float = math.inf  # upload cap
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
-    density: float = 1.0  # factor on how much is exchanged: 2 during an alarm, less where data are IID (density.py)
-    density_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it
+    share: float = USUAL_SHARE  # of the model to offer per step, as the update rule asks
+    share_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it
     cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
@@ -60,43 +59,38 @@ def decide(
 
     every_steps, blocks: the values that the experiment fixes; None for those that are chosen here.
 
-    The steps between two exchanges, H, are as few as possible. An exchange offers H / `ratio` of the model, but at most
-    half of it, so that other blocks can be offered while these are in flight. Two things make H larger, but never
-    beyond `ratio_max`:
+    The steps between two exchanges, H, are as few as possible. An exchange offers H x `share` of the model, but at most
+    half of it, so that other blocks can be offered while these are in flight. Two things make H larger, by at most
+    the factor `slack`:
     - Delay: H is at least half of the one-way delay in steps. Fresher answers are impossible.
     - CPU time: exchanges take at most `cpu_share` of a core.
 
     One more exchange may be open than begin in a round trip. An upload cap or a congestion window limits the bytes of
     one exchange here; token_bucket.py and congestion.py limit their sum.
     """
-    needed, figures = figures.density, replace(figures, density=max(figures.density, figures.density_wanted))
+    wanted = min(figures.share_wanted, config.blocks_max / config.every_min)
+    needed, figures = figures.share, replace(figures, share=max(figures.share, wanted))
     step_s = max(figures.step_s, 1e-9)
     delay_steps = figures.round_trip_s / 2 / step_s
     by_delay = delay_steps / 2
     by_cpu = every_by_cpu(figures, blocks, figures.cpu_share, config)
+    largest = _blocks_at_once(figures, config)
     if every_steps is None:
-        densest = (blocks or _blocks_at_once(figures, config)) / figures.density
-        usual = (
-            config.ratio * densest
-            if blocks is not None
-            else max(config.every_min, config.ratio * config.blocks_min / figures.density)
-        )
-        rarest = config.ratio_max * densest * (figures.density / needed)
+        usual = max(config.every_min, (blocks or min(config.blocks_min, largest)) / figures.share)
+        rarest = config.slack * (blocks or largest) / needed
         affordable, fresh = (min(limit, rarest) for limit in (by_cpu, by_delay))
         every = max(config.every_min, min(config.every_max, math.ceil(max(usual, affordable, fresh))))
         why = _why(figures, every, *(limit if limit > usual else 0.0 for limit in (fresh, affordable)))
     else:
         every, why = every_steps, f"every {every_steps} steps as the experiment says"
-    share = blocks
-    if share is None:
-        share = min(_blocks_at_once(figures, config), max(config.blocks_min, figures.density * every / config.ratio))
-    if figures.density != 1:
-        why += f"; {figures.density:g} times as dense as usual"
+    share = blocks or min(largest, max(config.blocks_min, figures.share * every))
     slots = min(OPEN_MAX, 1 + math.ceil(2 * delay_steps / every))  # 1 more: some messages take longer than others
     pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
     pace = _within_cap(pace, figures, every_steps, blocks, config)
     pace = _within_window(pace, figures, every_steps, blocks, config)
-    return _with_momentum(pace, figures, blocks, config)
+    # Where bytes set the pace they go to parameters, unless the experiment asks for momentum.
+    steps_max = 0 if pace.by_bytes and figures.momentum_steps_max < ALWAYS else figures.momentum_steps_max
+    return replace(pace, with_momentum=pace.every_steps <= steps_max)
 
 
 def _blocks_at_once(figures: Measurements, config: PaceConfig) -> float:
@@ -120,7 +114,7 @@ def every_by_cpu(
         return config.every_min
     most = _blocks_at_once(figures, config) if blocks is None else blocks
     every = cost * (config.fixed_share + most) / step
-    cost_per_step = cost * figures.density / config.ratio
+    cost_per_step = cost * figures.share
     if blocks is None and step > cost_per_step:  # smaller exchanges can be more frequent
         return min(every, cost * config.fixed_share / (step - cost_per_step))
     return every
@@ -150,11 +144,7 @@ def _within_cap(
     every_s = blocks * figures.whole_bytes / cap
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.
-    half = min(
-        int(every_s / figures.step_s / 2),
-        math.ceil(min(every_by_cpu(figures, blocks, config.cpu_share_by_bytes, config), config.ratio)),
-    )
-    every = pinned or max(_fewest_steps(pace, blocks, figures, config), half)
+    every = pinned or _steps_between(pace, blocks, int(every_s / figures.step_s / 2), figures, config)
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
     if pinned_blocks is not None and blocks < pinned_blocks:
         why += f"; {pinned_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
@@ -173,28 +163,18 @@ def _within_window(
         slots = max(1, int(figures.window_bytes / size))
         return replace(pace, slots=slots, by_bytes=True)
     blocks = min(pace.blocks, figures.window_bytes / OPEN_MAX / figures.whole_bytes)
-    often = math.ceil(min(every_by_cpu(figures, blocks, config.cpu_share_by_bytes, config), config.ratio))
-    every = pinned or max(_fewest_steps(pace, blocks, figures, config), min(pace.every_steps, often))
+    every = pinned or _steps_between(pace, blocks, pace.every_steps, figures, config)
     why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
     return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
 
 
-def _fewest_steps(wanted: Decision, blocks: float, figures: Measurements, config: PaceConfig) -> int:
-    """Between exchanges that are cut down to `blocks`. They may fill the connection, unless IID data need less."""
-    return max(config.every_min, int(wanted.every_steps * blocks / wanted.blocks) if figures.density < 1 else 0)
+def _steps_between(wanted: Decision, blocks: float, most: int, figures: Measurements, config: PaceConfig) -> int:
+    """For exchanges that are cut down to `blocks`: they offer no more per step than `wanted` would.
 
-
-def _with_momentum(pace: Decision, figures: Measurements, pinned: float | None, config: PaceConfig) -> Decision:
-    """Adds momentum where it pays, and removes blocks to send as many bytes as before.
-
-    Where bytes set the pace, momentum is added only if the experiment asks for it.
+    most: the steps up to which CPU time makes them rarer still.
     """
-    if pace.every_steps > figures.momentum_steps_max or (pace.by_bytes and figures.momentum_steps_max < ALWAYS):
-        return pace
-    blocks = pinned if pace.blocks == pinned else pace.blocks / config.momentum_cost
-    if figures.density_wanted >= figures.density:  # the learning rate, or drift correction, counts on these blocks
-        blocks = pace.blocks
-    return replace(pace, blocks=blocks, with_momentum=True)
+    by_cpu = math.ceil(every_by_cpu(figures, blocks, config.cpu_share_max, config))
+    return max(config.every_min, int(wanted.every_steps * blocks / wanted.blocks), min(most, by_cpu))
 
 
 def _ms(seconds: float) -> str:

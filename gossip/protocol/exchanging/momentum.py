@@ -1,12 +1,7 @@
 """Decides whether an exchange averages the optimizer's momentum along with the parameters.
 
-Averaging momentum adds 55 % to the bytes of an exchange. It pays where nodes exchange often, because momentum covers
-only about the last 1 / (1 - coefficient) steps: ten at a coefficient of 0.9.
-
-After 400 steps four nodes with three MNIST classes each end 0.4 to 1.3 points of accuracy better with an exchange every
-1 to 4 steps, and 0.4 to 1 point better with one every 8 (analysis/exchange_convergence.py). At equal bytes, with a
-third fewer parameters per exchange, eight nodes with non-IID shards still end 0.3 point better; with IID shards they
-end the same. On a slow connection the bytes go to parameters instead.
+By default it does so only with a scaled learning rate. With non-IID data, the rule's correction does as much without
+the bytes. Momentum covers about the last 1 / (1 - coefficient) steps, so it pays only where exchanges are frequent.
 """
 
 from __future__ import annotations
@@ -16,19 +11,18 @@ import sys
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 
 ALWAYS = sys.maxsize  # longer than any period
+MOMENTUM_COST = 1.5  # bytes with momentum over bytes without: 2 bits more for each value, both ways
 
 
 def momentum_steps_max(
-    setting: str, momentum: float, has_second_moments: bool = False, config: PaceConfig = DEFAULTS.pace
+    setting: str, momentum: float, scales_rate: bool = False, config: PaceConfig = DEFAULTS.pace
 ) -> int:
     """Returns the longest period between exchanges, in local steps, at which they average momentum; 0 for never.
 
     setting: `exchange.momentum` of the experiment: "auto", "on" or "off". momentum: the optimizer's coefficient, 0 for
-    an optimizer without momentum. has_second_moments: the optimizer is Adam, and these are averaged instead.
+    an optimizer without momentum.
     """
-    if has_second_moments and setting == "auto":
-        return config.second_moments_steps_max
-    if momentum <= 0.0 or setting == "off":
+    if momentum <= 0.0 or setting == "off" or (setting == "auto" and not scales_rate):
         return 0
     return ALWAYS if setting == "on" else config.momentum_steps_max
 

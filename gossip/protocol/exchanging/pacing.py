@@ -1,19 +1,17 @@
-"""Decides when an exchange begins: measures what the rule in frequency.py needs, and applies the rule.
+"""Decides when an exchange begins: measures what `frequency.decide` needs, and follows its decision.
 
-The pace changes only where the rule asks for a markedly different one, and the log says why. Values that the experiment
+The pace changes only where that is markedly different, and the log says why. Values that the experiment
 fixes stay as they are. Every node has a pace of its own.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
 from gossip.protocol.exchanging.config import ExchangeConfig
 from gossip.protocol.exchanging.congestion import CongestionWindows
-from gossip.protocol.exchanging.density import Density, RunSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.frequency import (
     Decision,
@@ -21,7 +19,7 @@ from gossip.protocol.exchanging.frequency import (
     decide,
     every_by_cpu,
 )
-from gossip.protocol.exchanging.momentum import momentum_steps_max
+from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.exchanging.queueing_delay import lag
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.token_bucket import TokenBucket
@@ -59,8 +57,6 @@ class PaceSettings(Protocol):
     @property
     def are_blocks_free(self) -> bool: ...
     @property
-    def holds_out_own(self) -> bool: ...  # each member has data of its own
-    @property
     def average_momentum(self) -> str: ...  # "auto", "on" or "off"
     @property
     def momentum(self) -> float: ...  # the optimizer's coefficient
@@ -96,24 +92,22 @@ class Pacing:
         self,
         exchanges: Exchanges,
         settings: PaceSettings,
-        run_size: Callable[[], RunSize] = RunSize,
         scale: RateScale | None = None,
     ) -> None:
         self._scale = scale if scale is not None and scale.is_applied else None
-        self._scaling = settings.thresholds.scaling
-        self._config = self._scaling.pace if self._scale else settings.thresholds.pace
+        thresholds = settings.thresholds
+        self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
+        self._busy_queue_s = thresholds.congestion.ours_target_s
         self.bucket = TokenBucket(settings.upload_bytes_per_s, settings.thresholds.congestion)
         self.windows = CongestionWindows(settings.thresholds.congestion)
-        self._cpu_share = self._config.cpu_share_non_iid if settings.holds_out_own else self._config.cpu_share
-        self.figures = Measurements(
-            cap_bytes_per_s=settings.upload_bytes_per_s,
-            cpu_share=self._cpu_share,
-        )
+        self.figures = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
         self._pinned_every = None if settings.is_every_free else settings.every_steps
         self._pinned_blocks = None if settings.are_blocks_free else settings.blocks
         self._momentum_steps_max = momentum_steps_max(
-            settings.average_momentum, settings.momentum, settings.has_second_moments, self._config
+            settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
+        self._has_second_moments = settings.has_second_moments and settings.average_momentum != "off"
+        self._moments_at_step = 0  # when an offer last carried them
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
@@ -125,7 +119,6 @@ class Pacing:
         self._offer_bytes = self._least_bytes  # of an offer of the whole model, as measured; the answer likewise
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
-        self._density, self._run_size = Density(settings.thresholds), run_size
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
@@ -133,7 +126,6 @@ class Pacing:
         self._at_once = 0  # exchanges begun since enough steps were done last
         self.is_wanted = False  # enough steps are done for another exchange
         self._reassess_at = -math.inf
-        self._is_non_iid = False  # when the rule was last applied
         self._retry_at = math.inf
 
     @property
@@ -147,11 +139,9 @@ class Pacing:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
-        self._density.on_steps(done)
-        is_news = self._is_first_cost_known() or done.is_non_iid != self._is_non_iid
+        is_news = self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
         if done.step_s <= 0 or (now < self._reassess_at and not is_news):
             return []
-        self._is_non_iid = done.is_non_iid
         self._reassess_at = now + self._config.reassess_s
         self._measure(done, now)
         return self._reassess(now)
@@ -167,7 +157,7 @@ class Pacing:
             if awaited is not None:
                 self._on_answer(event, *awaited, now)
         elif isinstance(event, Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
-            self._failed_share += self._config.cost_weight * (event.failed / max(1, event.blocks) - self._failed_share)
+            self._failed_share += (event.failed / max(1, event.blocks) - self._failed_share) / self._config.memory
 
     def on_effects(self, effects: list[Effect], now: float) -> None:
         """Counts the bytes of payloads that are sent, and learns what an offer of the whole model takes."""
@@ -179,9 +169,7 @@ class Pacing:
                 if share is not None:
                     whole = len(effect.body) / share / self._momentum_cost
                     # An offer may hold less than its share, so the estimate has a lower bound.
-                    self._offer_bytes = _average(
-                        self._offer_bytes, max(self._least_bytes, whole), self._config.cost_weight
-                    )
+                    self._offer_bytes = self._average(self._offer_bytes, max(self._least_bytes, whole))
 
     # -- Decisions -------------------------------------------------------------------------------------
 
@@ -201,12 +189,12 @@ class Pacing:
 
     def is_link_busy(self, now: float) -> bool:
         """Would anything else that we send now delay exchanges?"""
-        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > self._config.busy_queue_s
+        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > self._busy_queue_s
 
     def share_with(self, peer: bytes) -> float:
         """Returns the share of the model to offer to `peer` now.
 
-        On a slow connection it follows the congestion windows at once, without waiting for the rule.
+        On a slow connection it follows the congestion windows at once, without waiting for a decision.
         """
         blocks, window = self.decision.blocks, self.windows.with_peer(peer)
         if self._pinned_blocks is not None:
@@ -218,6 +206,11 @@ class Pacing:
             return blocks
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
 
+    def sends_moments(self, done: StepsDone) -> bool:
+        """Should the next offer carry momentum, or Adam's second moments? done: the trainer's last report."""
+        are_due = self._has_second_moments and (done.steps - self._moments_at_step) * done.second_moments >= 1.0
+        return are_due or self.decision.with_momentum
+
     def weight_of(self, peer: bytes) -> float:
         """Returns how often to choose `peer` compared with others, at most 1.
 
@@ -228,7 +221,7 @@ class Pacing:
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
             return 1.0
-        return max(WEIGHT_MIN, min(1.0, self._config.slow_periods * self.every_s / round_trip_s))
+        return max(WEIGHT_MIN, min(1.0, OPEN_MAX * self.every_s / round_trip_s))
 
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
         """Takes the effects of an attempt to begin an exchange; the next attempt follows a later report of the trainer.
@@ -237,7 +230,8 @@ class Pacing:
         much of the model as one large exchange would. steps: the trainer's steps in its last report.
         """
         self.is_wanted = False
-        if any(isinstance(effect, PickBlocks) for effect in effects):
+        for offer in (effect for effect in effects if isinstance(effect, PickBlocks)):
+            self._moments_at_step = steps if offer.with_momentum else self._moments_at_step
             self._begun_at_step = steps
             self._at_once += 1
             self.is_wanted = self._at_once < self._exchanges_in_a_period()
@@ -259,8 +253,8 @@ class Pacing:
         pace, figures = self.decision, self.figures
         if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
             return 1.0
-        by_share = min(1.0, figures.density) * pace.every_steps / self._config.ratio / pace.blocks
-        by_cpu = every_by_cpu(figures, pace.blocks, self._config.cpu_share_by_bytes, self._config)
+        by_share = figures.share * pace.every_steps / pace.blocks
+        by_cpu = every_by_cpu(figures, pace.blocks, self._config.cpu_share_max, self._config)
         return min(by_share, pace.every_steps / max(1e-9, by_cpu))
 
     @property
@@ -270,12 +264,12 @@ class Pacing:
 
     @property
     def _momentum_cost(self) -> float:
-        return self._config.momentum_cost if self.decision.with_momentum else 1.0
+        return MOMENTUM_COST if self.decision.with_momentum else 1.0
 
     def _on_answer(self, event: PayloadReceived, sent_at: float, share: float, now: float) -> None:
         # Our own answers take about as many bytes as this one. A valid answer is never larger than its offer.
         whole = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
-        self._answer_bytes = _average(self._answer_bytes, whole, self._config.cost_weight)
+        self._answer_bytes = self._average(self._answer_bytes, whole)
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
@@ -285,44 +279,36 @@ class Pacing:
     def _is_first_cost_known(self) -> bool:
         """Have enough exchanges ended by now to tell for the first time what one costs?"""
         ended = self._exchanges.completed + self._exchanges.answered
-        return self._cpu_before is not None and self._cpu_before[1] < self._config.cost_known_from <= ended
+        return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= ended
 
     def _measure(self, done: StepsDone, now: float) -> None:
         ended = self._exchanges.completed + self._exchanges.answered
         if self._cpu_before is not None and ended > self._cpu_before[1]:
             cost = (done.exchange_cpu_s - self._cpu_before[0]) / (ended - self._cpu_before[1])
             whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
-            self._cpu_per_exchange_s = _average(
-                self._cpu_per_exchange_s, whole / self._momentum_cost, self._config.cost_weight
-            )
+            self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         self.figures = Measurements(
-            step_s=_average(self.figures.step_s, done.step_s, self._config.step_weight),
-            step_cpu_s=_average(self.figures.step_cpu_s, done.step_cpu_s or done.step_s, self._config.step_weight),
+            step_s=self._average(self.figures.step_s, done.step_s),
+            step_cpu_s=self._average(self.figures.step_cpu_s, done.step_cpu_s or done.step_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
             whole_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.has_queued,
-            density=self._density.after(done, self._failed_share, self._run_size()),
-            density_wanted=max(self._density_wanted(), self._density.wanted(done)),
-            cpu_share=max(self._cpu_share, self._config.cpu_share_non_iid if done.is_pulled or done.is_non_iid else 0),
+            share=done.share,
+            share_wanted=self._scale.share_per_step() if self._scale else 0.0,
+            cpu_share=max(self._config.cpu_share, done.heterogeneity * self._config.cpu_share_max),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
             momentum_steps_max=int(
                 self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)
             ),
         )
 
-    def _density_wanted(self) -> float:
-        """The density that the factor on the learning rate asks for; 0 where there is none."""
-        if self._scale is None:
-            return 0.0
-        return min(self._scaling.density_max, self._config.ratio * self._scale.share_per_step())
-
     def _reassess(self, now: float) -> list[Effect]:
-        """Applies the rule: the pace changes only if the difference is marked, the number of slots always."""
+        """Decides anew: the pace changes only if the difference is marked, the number of slots always."""
         wanted, before = decide(self.figures, self._pinned_every, self._pinned_blocks, self._config), self.decision
         is_same = (
             (wanted.by_bytes, wanted.with_momentum) == (before.by_bytes, before.with_momentum)
@@ -346,7 +332,8 @@ class Pacing:
             "queue_s": round(self.windows.queues.ours_s(now), 3),
             "peers_queue_s": round(self.windows.queues.theirs_typical_s(), 3),
             "failed_share": round(self._failed_share, 3),
-            "alarm": self._density.has_alarm,
+            "share": round(self.figures.share, 5),
+            "alarm": False,  # programs for version 0.4.0 read it
         }
         return [*effects, Emit("pacing", fields)]
 
@@ -364,7 +351,6 @@ class Pacing:
     def _are_close(self, a: float, b: float) -> bool:
         return max(a, b) <= self._config.change_min * min(a, b)
 
-
-def _average(average: float, value: float, weight: float) -> float:
-    """Returns the moving average after another measurement; the first one counts in full."""
-    return average + weight * (value - average) if average > 0 else value
+    def _average(self, average: float, value: float) -> float:
+        """Returns the moving average after another measurement; the first one counts in full."""
+        return average + (value - average) / self._config.memory if average > 0 else value

@@ -74,7 +74,7 @@ class RateScale:
     def on_answered(self, share: float, distance: float) -> None:
         """Takes a peer's offer that was averaged. share: of the model, 0 to 1. distance: before that, in its blocks."""
         config = self._config
-        distance = min(distance, config.distance_max)
+        distance = min(distance, 1.0)  # unrelated models are about that far apart
         kept = math.exp(-share / config.memory_models)
         self._weight = kept * self._weight + share
         self._squares = kept * self._squares + share * distance**2
@@ -83,7 +83,7 @@ class RateScale:
         self._gap_steps += newest * (self._quiet_steps - self._gap_steps)
         self._share += newest * (share - self._share)
         self._quiet_steps = self._unmixed_steps = 0
-        self._approach(scale_at(self.distance, self.members, config), share / config.follow_models)
+        self._approach(scale_at(self.distance, self.members, config), share / config.memory_models)
 
     def on_mixed(self) -> None:
         """An offer of ours was averaged. Its answer does not hold the peer's values, so it measures no distance."""
@@ -99,7 +99,7 @@ class RateScale:
         self._steps = steps
         self._quiet_steps += made
         self._unmixed_steps += made
-        is_cut_off = self._unmixed_steps > config.cut_off_gaps * max(config.gap_min_steps, self._gap_steps)
+        is_cut_off = self._unmixed_steps > config.memory_offers * (self._gap_steps + 1)
         if self.value > (most := 1.0 if is_cut_off else ceiling(self.members, config)):
             self._approach(most, made / config.fall_steps)
         return [SetRateScale(self.value)] if self.is_applied else []

@@ -63,6 +63,9 @@ class AllAreReady:
 
 # -- Inputs: from the workers ---------------------------------------------------------------------
 
+USUAL_SHARE = 0.05  # of the model per step, where no rule says more: in estimates, and in simulations without a model
+NON_IID_FROM = 0.5  # the heterogeneity from which data are reported as non-IID
+
 
 @dataclass(frozen=True, slots=True)
 class StepsDone:
@@ -76,12 +79,13 @@ class StepsDone:
     step_cpu_s: float = 0.0  # mean CPU time of a step, without the work between steps
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
-    are_data_alike: bool = False  # whether the others' data seem to be like ours
-    is_pulled: bool = False  # exchanges keep pulling our model the same way, as they do on non-IID data
-    epoch_samples: int = 0  # that this node has to train on; 0 where that is not known
-    guess_loss: float = 0.0  # the loss of a guess by how frequent each class is; 0 where that is not known
-    is_non_iid: bool = False  # labels or updates have shown it; `is_pulled` is true while that is unknown, too
-    is_clearly_non_iid: bool = False  # our own updates leave no doubt
+    share: float = USUAL_SHARE  # this and the next two: what the update rule asks for, see `gossip.rule.Controls`
+    heterogeneity: float = 0.0
+    second_moments: float = 0.0
+
+    @property
+    def is_non_iid(self) -> bool:
+        return self.heterogeneity >= NON_IID_FROM
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,13 +299,6 @@ class SetRateScale:
 
 
 @dataclass(frozen=True, slots=True)
-class SetNonIid:
-    """Tell the trainer whether another member reports that data are non-IID."""
-
-    is_reported: bool
-
-
-@dataclass(frozen=True, slots=True)
 class SetPeriod:
     """Send a StepsDone every `every_steps` steps."""
 
@@ -466,7 +463,7 @@ class Finish:
 
 Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
-    | SetLearningRate | SetRateScale | SetNonIid | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
+    | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
     | TakeSnapshot | RetainClasses
     | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch

@@ -138,7 +138,7 @@ class Status:
     scores: tuple[Score, ...] = ()  # where members hold out samples of their own (scores.py)
     has_last_scores: bool = False  # of the model after the final averaging
     has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
-    is_clearly_non_iid: bool = False  # by this member's own updates (non_iid_reports.py)
+    is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set it, and only they read it
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
     cooldown_from: int = 0  # the share of the run's limit at which its cooldown began, in COOLDOWN_UNITS; 0 before
     # Of a user's own model: which frozen parameters it exchanges by now, the others (loop/frozen_part.py), its buffers.

@@ -1,0 +1,77 @@
+"""Measures how a member's model disagrees with its peers', from the updates that exchanges make to it.
+
+Time is cut into windows. One ends when it has enough steps, and as many blocks were mixed in it as the model has. With
+u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:
+
+    period       tau = W * (blocks of the model) / (blocks mixed)
+    spread       q   = |u_k| / (sqrt(W) |x - x_0|)
+    persistence  rho = cos(u_k, moving average of u_0 ... u_(k-2))
+
+With IID data, updates undo the noise of batches, and rho is near 0. With non-IID data a member's own steps keep leading
+away from the others, so every update points back the same way. Window k - 1 is left out, because momentum and
+incomplete mixing carry noise from one window into the next.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gossip.kernels.blocks import BLOCK
+from gossip.rule.layout import Blocks, Floats, Layout
+
+SAMPLED = 8192  # values that are watched, or two in each block: the cosine then has a sampling error of about 0.01
+
+
+class Disagreement:
+    """persistence: -1 to 1, a moving average; 0 until three windows have ended. spread: None until one has."""
+
+    def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
+        """window_steps: the shortest window. memory: of moving averages, in windows."""
+        self.persistence = 0.0
+        self.spread: float | None = None
+        self._exchanged, self._window_steps, self._weight = layout.exchanged, window_steps, 1 / memory
+        # An odd stride: with a power of two, all samples could belong to a few units of a layer.
+        self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // SAMPLED) | 1)
+        self._trained = layout.trained(slice(None), self._columns)
+        self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
+        self._start: Floats | None = None
+        self._steps = self._mixed = 0  # in the current window
+        self._cosines = 0
+        self._period = math.inf
+
+    @property
+    def period(self) -> float:
+        """Steps in which as many blocks are mixed as the model has. It grows without bound when exchanges stop."""
+        return max(self._period, self._steps - self._window_steps)
+
+    def on_update(self, blocks: Blocks, update: Floats) -> None:
+        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
+        self._current[blocks] += update[:, self._columns]
+        self._mixed += blocks.size
+
+    def on_steps(self, x: Floats, steps: int) -> None:
+        """x, float32[blocks, BLOCK], has made so many more steps."""
+        if self._start is None:
+            self._start = x[:, self._columns].copy()
+        self._steps += steps
+        if self._steps >= self._window_steps and self._mixed >= self._exchanged:
+            self._end_window(_length((x[:, self._columns] - self._start) * self._trained))
+
+    def _end_window(self, travelled: float) -> None:
+        length, older = _length(self._current), _length(self._older)
+        self._period = self._steps * self._exchanged / self._mixed
+        if travelled > 0.0:
+            self.spread = length / math.sqrt(self._steps) / travelled
+        if length * older > 0.0:
+            self._cosines += 1
+            cosine = float(np.sum(self._current * self._older, dtype=np.float64)) / (length * older)
+            self.persistence += max(self._weight, 1 / self._cosines) * (cosine - self.persistence)
+        self._older += np.float32(self._weight) * (self._previous - self._older)
+        self._previous, self._current = self._current, np.zeros_like(self._current)
+        self._steps = self._mixed = 0
+
+
+def _length(values: Floats) -> float:
+    return math.sqrt(np.square(values, dtype=np.float64).sum())
