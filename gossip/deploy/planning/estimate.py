@@ -19,7 +19,7 @@ import psutil
 from gossip.data.store import Dataset
 from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
 from gossip.deploy.planning.measured import BUSY, Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, density_wanted, pace_of, traffic_of
+from gossip.deploy.planning.pace import EVALUATION_SHARE, share_wanted, pace_of, traffic_of
 from gossip.deploy.planning.speedup import speedup_lines, speedups
 from gossip.errors import SpecError
 from gossip.models.model import Model
@@ -67,7 +67,7 @@ def plan(
     found = _measure(trainers, experiment, seconds / 2, experiment.exchange.blocks_first, 8, False)
     pace = pace_of(experiment, found, round_trip_s, cap)
     found = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
-    pace = pace_of(experiment, found, round_trip_s, cap, density_wanted(found, ceiling(nodes)))
+    pace = pace_of(experiment, found, round_trip_s, cap, share_wanted(found, ceiling(nodes)))
     arrays = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
     working = arrays + trainers[0].gradient.nbytes
     data = dataset.nbytes
