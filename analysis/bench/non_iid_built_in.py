@@ -7,17 +7,18 @@ import tempfile
 from unittest import mock
 
 import numpy as np
-from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, Row, Shard, Vector, dataset_of, shards_of
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, dataset_of, shards_of
 from numpy.typing import NDArray
 
 import gossip
 from gossip.models.interface import segments_of
+from gossip.rule import Rule
 from gossip.spec.experiment import Experiment, from_table
 from gossip.training.building import model_of
 from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import learning_rate_at
 
-RATE, STEP_S = 0.02, 0.02
+RATE = 0.02
 
 
 def experiment_of(row: Row, batch: int = BATCH) -> Experiment:
@@ -68,7 +69,7 @@ class Learner:
         return self._model.evaluate(self._x, self._data.test_images, self._data.test_labels).accuracy
 
 
-def swarm(row: Row) -> tuple[float, float]:
+def swarm(row: Row, rule: Rule) -> tuple[float, float]:
     """The mean accuracy of the nodes' final models, and the bytes that a node has sent."""
     shards = shards_of(row)
     with (
@@ -76,7 +77,7 @@ def swarm(row: Row) -> tuple[float, float]:
         tempfile.TemporaryDirectory() as folder,
     ):
         run = gossip.simulate(
-            experiment_of(row), nodes=len(shards), seed=row.seed, step_s=STEP_S, together=True, folder=folder
+            experiment_of(row), nodes=len(shards), seed=row.seed, step_s=STEP_S, together=True, folder=folder, rule=rule
         )
     nodes = run.result["nodes"]
     return statistics.fmean(node["accuracy"] for node in nodes), statistics.fmean(node["bytes_sent"] for node in nodes)

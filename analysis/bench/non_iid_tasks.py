@@ -24,6 +24,7 @@ SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid":
 NORMS = ("batch", "group", "none")
 FILTERS, GROUPS, HIDDEN = (8, 16), 4, 64
 BATCH = 64
+STEP_S = 0.02  # in simulated runs
 
 
 class Row(NamedTuple):

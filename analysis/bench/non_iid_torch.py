@@ -1,21 +1,32 @@
-"""PyTorch for non_iid.py: AdamW at a constant learning rate, with a live process for each member."""
+"""PyTorch for non_iid.py: AdamW at a constant learning rate, with a live process for each member, or simulated."""
 
 from __future__ import annotations
 
 import multiprocessing
 import statistics
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, Row, Shard, Vector, dataset_of, shards_of
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, dataset_of, shards_of
 from numpy.typing import NDArray
 from torch import nn
 
 import gossip.torch
+from gossip.loop.member import loop_experiment
+from gossip.mixing.config import PolicyConfig
 from gossip.observe import read_events
+from gossip.rule import Rule
+from gossip.sim.conditions import PRESETS
+from gossip.sim.simulation import Plan, Simulation
+from gossip.sim.tuning import Tuning
+from gossip.sim.user_loops import UserLoop, UserLoops
+from gossip.torch.parameters import user_model
+from gossip.torch.swarm import hook_steps
+from gossip.ui.listener import SimulationListener
 
 RATE, PATIENCE_S = 0.001, 1800.0
 
@@ -70,13 +81,19 @@ class Learner:
         return float(np.mean(torch.cat(said).numpy() == self._data.test_labels))
 
 
-def _member(row: Row, number: int, shared: Any, folder: Path) -> None:
+def _member(row: Row, rule: Rule, number: int, shared: Any, folder: Path) -> None:
     """shared: a barrier, and queues for the ticket and the accuracies."""
     all_are_ready, tickets, accuracies = shared
     learner, members = Learner(row, number, shards_of(row)[number]), SPLITS[row.split]
     ticket = tickets.get(timeout=PATIENCE_S) if number else ""
     with gossip.torch.join(
-        learner.model, learner.optimizer, ticket, steps=row.steps * members, listen="tcp://127.0.0.1:0", folder=folder
+        learner.model,
+        learner.optimizer,
+        ticket,
+        steps=row.steps * members,
+        listen="tcp://127.0.0.1:0",
+        folder=folder,
+        rule=rule,
     ) as joined:
         for _ in range(0 if number else members - 1):
             tickets.put(joined.ticket)
@@ -86,14 +103,34 @@ def _member(row: Row, number: int, shared: Any, folder: Path) -> None:
     accuracies.put(learner.accuracy())
 
 
-def swarm(row: Row) -> tuple[float, float]:
+def _simulated(row: Row, rule: Rule) -> tuple[float, float]:
+    def loop_of(number: int) -> UserLoop:
+        learner = Learner(row, number, shards[number])
+        hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
+        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, learner.accuracy)
+
+    shards, tuning = shards_of(row), Tuning(policy=PolicyConfig(rule=rule))
+    loops = UserLoops(loop_of, tuning.policy)
+    experiment = loop_experiment(loop_of(0).model, row.steps * len(shards), "non-iid")
+    plan = Plan(
+        nodes=len(shards), seed=row.seed, conditions=PRESETS["lan"], step_s=STEP_S, together=True, tuning=tuning
+    )
+    with tempfile.TemporaryDirectory() as folder:
+        console = SimulationListener(experiment.name, None)
+        nodes = Simulation(experiment, plan, run_dir=Path(folder), console=console, loops=loops).run()["nodes"]
+    return statistics.fmean(node["accuracy"] for node in nodes), statistics.fmean(node["bytes_sent"] for node in nodes)
+
+
+def swarm(row: Row, rule: Rule) -> tuple[float, float]:
     """The mean accuracy of the members' final models, and the bytes that a member has sent."""
+    if row.trainer == "torch-simulated":
+        return _simulated(row, rule)
     processes, members = multiprocessing.get_context("forkserver"), SPLITS[row.split]
     processes.set_forkserver_preload([__name__, "torch._dynamo"])
     shared = processes.Barrier(members), processes.Queue(), processes.Queue()
     with tempfile.TemporaryDirectory() as name:
         folders = [Path(name, f"{number}") for number in range(members)]
-        started = [processes.Process(target=_member, args=(row, n, shared, folders[n])) for n in range(members)]
+        started = [processes.Process(target=_member, args=(row, rule, n, shared, folders[n])) for n in range(members)]
         for each in started:
             each.start()
         accuracies = [shared[2].get(timeout=PATIENCE_S) for _ in started]

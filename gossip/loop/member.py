@@ -8,7 +8,7 @@ import secrets
 import time
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from types import TracebackType
 from typing import Any
@@ -16,15 +16,16 @@ from typing import Any
 import msgspec
 
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.loop.external_trainer import ExternalTrainer, UserModel
-from gossip.loop.mirror import Vector
+from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.model_sync import UserModel
 from gossip.loop.node import BackgroundNode, LoopOptions, OtherModelError
 from gossip.loop.others_models import ASKED_MAX as MODELS_ASKED_MAX
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
 from gossip.mixing import mixer
+from gossip.mixing.config import PolicyConfig
 from gossip.runs import RunLock
-from gossip.spec.experiment import from_canonical, from_table
+from gossip.spec.experiment import Experiment, from_canonical, from_table
 
 STATE_WITHIN_S = 600.0  # for the swarm's model to arrive
 SETTLE_S = 60.0  # for the final averaging
@@ -36,6 +37,12 @@ ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a
 OUT_OF_STEP_S = 60.0  # until the user is told that a member does not exchange the parameters that were unfrozen
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
+
+
+def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
+    """The experiment of a swarm of users' loops, in which a sample is a step. machine: keys of [node]."""
+    train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
+    return from_table({"name": name, "model": {"torch": list(model.names)}, "train": train, "node": machine})
 
 
 class LoopMember:
@@ -63,14 +70,9 @@ class LoopMember:
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
             )
-        told = {
-            "name": name,
-            "model": {"torch": list(model.names)},
-            "train": {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling},
-            "node": {"listen": options.listen, "advertise": options.advertise, "upload": options.upload},
-        }
+        machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
         mixer.warm_up()
-        self._experiment, lock = from_table(told), None
+        self._experiment, lock = loop_experiment(model, steps, name, scaling, **machine), None
         if options.past is None:
             found = member_before(options, self._experiment, lambda names: model.remade(names, 0) is not None)
             if found is not None:
@@ -91,8 +93,7 @@ class LoopMember:
         except BaseException:
             self._node.stop("it could not join")
             raise
-        with self._loop.lock:
-            self._loop.refresh()
+        self._sync.sync_now()
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
@@ -113,7 +114,7 @@ class LoopMember:
         self._start(model, options, lock)
         try:
             while True:
-                is_ready = self._loop.may_step.wait(0.1) or self._node.has_ended.is_set()
+                is_ready = self._sync.may_step.wait(0.1) or self._node.has_ended.is_set()
                 self._raise_failure()
                 if is_ready:
                     self._node.refresh()  # a schedule asks for the progress before the first step
@@ -131,10 +132,12 @@ class LoopMember:
     def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
         described = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model, self._options = model, options
-        self._loop = ExternalTrainer(model, secrets.randbits(63), steps=options.past.steps if options.past else 0)
-        self._loop.policy.restore(options.past.policy if options.past else {})
+        steps = options.past.steps if options.past else 0
+        self._trainer = ExternalTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
+        self._sync = self._trainer.sync
+        self._trainer.policy.restore(options.past.policy if options.past else {})
         self._node = BackgroundNode(
-            self._loop, msgspec.structs.replace(self._experiment, model=described), options, lock
+            self._trainer, msgspec.structs.replace(self._experiment, model=described), options, lock
         )
         self._in_step_at = time.monotonic()
 
@@ -155,18 +158,15 @@ class LoopMember:
             self._warn_if_out_of_step()
             return
         self._count_the_last_steps()
-        if self._node.is_over or not self._loop.may_step.is_set() or (past := self.saved()) is None:
+        if self._node.is_over or not self._sync.may_step.is_set() or (past := self.saved()) is None:
             return
-        before = self._loop
-        before.leave(is_sound=True)
+        before = self._trainer
+        before.sync.leave(is_sound=True)
         model = self._stop_for(unfrozen)
-        with before.lock:
-            before.refresh()
-            before.take_mean()  # with what drift correction has held back
+        before.sync.sync_now()
         self._enter(model, replace(self._options, past=past, ticket=""))
-        self._loop.loss, self._loop.accuracy = before.loss, before.accuracy
-        with self._loop.lock:
-            self._loop.refresh()
+        self._trainer.loss, self._trainer.accuracy = before.loss, before.accuracy
+        self._sync.sync_now()
 
     def _warn_if_out_of_step(self) -> None:
         frozen, now = self._model.frozen, time.monotonic()
@@ -208,18 +208,18 @@ class LoopMember:
     @property
     def scales_rate(self) -> bool:
         """Whether the swarm was begun with scaling="members": its members apply `rate_scale`, and exchange for it."""
-        return self._loop.scales_rate
+        return self._sync.scales_rate
 
     @property
     def step_share(self) -> float:
-        """The factor on the next step's learning rate: other than 1 while drift is corrected (short_steps.py)."""
-        steps = self._loop.short_steps
-        return steps.share * steps.annealing * (1.0 if self.scales_rate else steps.rate)
+        """The update rule's factor on the next step's learning rate, beyond that of `scaling`: 1 with IID data."""
+        scale = self._trainer.rate_scale
+        return self._trainer.policy.rate_factor(scale) / scale
 
     @property
     def is_non_iid(self) -> bool:
         """Whether exchanges have shown that the members' data are non-IID."""
-        return self._loop.policy.is_non_iid
+        return self._trainer.policy.is_non_iid
 
     @property
     def is_over(self) -> bool:
@@ -247,31 +247,26 @@ class LoopMember:
             )
         self._asked = 0
         if self._node.is_over:
-            self._loop.give_last_copy()
+            self._sync.sync_if_awaited()
         else:
-            self._loop.on_step()
-            self._let_count()
-            self._check()
-            self._follow_unfreezing()
+            self._sync.on_step()
+            self._after_step()
 
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
     def count(self) -> None:
         """A step was made; `catch_up` will tell the swarm of its outcome."""
         self._asked = 0
-        self._loop.count()
+        self._sync.count()
 
     def catch_up(self, patience_s: float) -> None:
         """Bring the model and the swarm together, now, unless the run is over, or paused for longer than patience_s.
 
         Raises GossipError as `step` does.
         """
-        if not self._node.is_over and self._loop.may_go_on(patience_s):
-            with self._loop.lock:
-                self._loop.refresh()
-            self._let_count()
-            self._check()
-            self._follow_unfreezing()
+        if not self._node.is_over and self._sync.wait_while_paused(patience_s):
+            self._sync.sync_now()
+            self._after_step()
 
     @property
     def layout(self) -> Layout:
@@ -279,12 +274,12 @@ class LoopMember:
 
     @property
     def is_paused(self) -> bool:
-        return not (self._loop.may_step.is_set() or self._node.is_over or self._node.has_ended.is_set())
+        return not (self._sync.may_step.is_set() or self._node.is_over or self._node.has_ended.is_set())
 
     @property
     def every(self) -> int:
         """Steps after which the swarm would like to see the model again."""
-        return self._loop.every
+        return self._sync.every
 
     @property
     def key(self) -> bytes:
@@ -302,9 +297,9 @@ class LoopMember:
         now = time.monotonic()
         if loss is not None and now >= self._next_loss_at:
             self._next_loss_at = now + LOSS_EVERY_S
-            self._loop.loss = float(loss.detach() if hasattr(loss, "detach") else loss)
+            self._trainer.loss = float(loss.detach() if hasattr(loss, "detach") else loss)
         if accuracy is not None:
-            self._loop.accuracy = float(accuracy)
+            self._trainer.accuracy = float(accuracy)
 
     def status(self) -> list[dict[str, Any]]:
         """A record for each member, this one first: its loss, steps and traffic, as it told them last."""
@@ -319,24 +314,27 @@ class LoopMember:
         """
         if not self._node.is_over:
             self.catch_up(within_s)
-        models = 1
-
-        def mean_with(own: Vector) -> Vector:
-            nonlocal models
-            found, models = self._node.mean_with(own, within_s)
-            self._node.refresh()
-            members = len(self._node.members)
-            if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
-                held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
-                warnings.warn(
-                    f"swarm.mean() could not reach {members - models} of the {members} members within "
-                    f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
-                    stacklevel=6,
-                )
-            return found
-
-        with self._loop.shows(mean_with):
-            yield models
+        mirror = self._sync.mirror
+        with self._sync.lock:
+            own = mirror.read()
+        mean, models = self._node.mean_with(own, within_s)
+        self._node.refresh()
+        members = len(self._node.members)
+        if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
+            held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
+            warnings.warn(
+                f"swarm.mean() could not reach {members - models} of the {members} members within "
+                f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
+                stacklevel=3,
+            )
+        mirror.write(mean)
+        del mean  # as large as the model
+        with ExitStack() as on_leaving:
+            on_leaving.callback(mirror.write, own)
+            try:
+                yield models
+            except GeneratorExit:  # the block was dropped, not left: the user has loaded another model, which stays
+                on_leaving.pop_all()
 
     def saved(self) -> SavedMember | None:
         """What this member needs to come back as the one it is; None once it has left."""
@@ -349,39 +347,34 @@ class LoopMember:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
-        self._loop.leave(is_sound=kind is None)  # first of all: the final averaging waits for this copy
+        self._sync.leave(is_sound=kind is None)  # first of all: the final averaging waits for this copy
         if kind is None and not self._node.is_over:
             self._count_the_last_steps()
         self.left_as = None if self._node.is_over else self.saved()
         has_mean = kind is None and self._node.is_over and self._node.has_ended.wait(SETTLE_S)
         self._node.stop("the loop has ended")
-        if kind is not None:
-            return
-        self._raise_failure()
-        with self._loop.lock:
-            if has_mean:  # without this member's own last few steps
-                self._loop.take_mean()
-            else:
-                self._loop.refresh()
+        self._sync.may_step.clear()
+        if kind is None:
+            self._raise_failure()
+            self._sync.sync_now(takes_x=has_mean)  # the mean lacks the steps that were made after the run's end
 
     def _count_the_last_steps(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""
         if not self._node.has_ended.is_set():
-            self._loop.wait_until_counted(LAST_COUNT_S)
+            self._node.wait_until_counted(LAST_COUNT_S)
             self._node.recount()
 
-    def _let_count(self) -> None:
-        """Where steps are long, let the swarm count this one before the loop asks whether to make another."""
-        if self._loop.has_long_steps:
-            self._loop.wait_until_counted(COUNT_SHARE * self._loop.step_s)
-
-    def _check(self) -> None:
-        if not self._loop.is_finite:
-            self._node.fail(self._loop.steps, self._loop.loss)
+    def _after_step(self) -> None:
+        self._raise_failure()
+        if self._sync.has_long_steps:  # let the swarm count this one before the loop asks whether to make another
+            self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
+        if not self._sync.mirror.is_finite:
+            self._node.fail(self._trainer.steps, self._trainer.loss)
             raise GossipError(
-                f"the model holds invalid numbers after {self._loop.steps:,} steps, so it has left the swarm; "
+                f"the model holds invalid numbers after {self._trainer.steps:,} steps, so it has left the swarm; "
                 "a smaller learning rate may help"
             )
+        self._follow_unfreezing()
 
     def _raise_failure(self) -> None:
         failure = self._node.failure

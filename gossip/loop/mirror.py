@@ -1,38 +1,34 @@
-"""A copy in the CPU's memory of numbers that the user's loop changes. Exchanges change the copy at any time.
+"""A float32 copy, in CPU memory, of tensors that the user's loop changes. Exchanges change the copy at any time.
 
-`turn` brings the two together, some pieces at a time: it adds to the user's numbers what exchanges have changed in the
-copy, and copies them. A graphics card does this beside the loop's next steps. Peers move by the same displacement, so
-it does no harm that a piece of the copy is some steps old.
+A sync adds to the tensors what has changed in the copy, and copies the sums back, piece by piece. A GPU does this
+during the loop's next steps. Peers move by the same displacement, so a piece that is some steps old does no harm.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 Vector = NDArray[np.float32]
-UNDER_WAY_MAX = 8  # pieces that a graphics card copies at once: each takes 2 MB of pinned memory
+IN_FLIGHT_MAX = 8  # pieces that a GPU copies at once: each takes 2 MB of pinned memory
 
 
-class Numbers(Protocol):
-    """Numbers of the user's, seen as one vector in pieces. `exact` and `rounded` are float32, as long as the piece.
+class FlatTensors(Protocol):
+    """The user's tensors, seen as one vector in pieces. `exact` and `rounded` are float32, as long as the piece.
 
-    Where the user keeps fewer bits, `exact` is what the numbers would be in float32, `rounded` what they are.
+    For tensors of lower precision, `exact` is what the values would be in float32, and `rounded` what they are.
     """
 
-    @property
-    def size(self) -> int: ...
-    @property
-    def pieces(self) -> Sequence[slice]:
-        """Together 0 to size."""
+    size: int
+    pieces: list[slice]  # from 0 to size
 
     def check(self) -> None:
-        """Called before the first piece of each round. Raises SpecError where these are other numbers than before."""
+        """Called at the start of each sync. Raises SpecError where the user has replaced the tensors."""
 
     def begin(self, piece: int, change: Vector) -> None:
         """Add a change, and begin to copy the sum. `change` may be overwritten afterwards."""
@@ -44,51 +40,34 @@ class Numbers(Protocol):
         """Write the copy that `begin` began."""
 
     def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
-        """Replace the numbers by `exact`, and write to `rounded` what they are now."""
-
-
-class Ahead(Protocol):
-    """Lets the copy run ahead of the user's numbers. Vectors are float32, as long as the piece."""
-
-    @property
-    def is_extending(self) -> bool:
-        """Whether `extend` is to be called."""
-
-    def lead(self, copy: Vector, piece: slice) -> Vector | None:
-        """May add to this piece of the copy. Returns by how much it is meant to be ahead; None for nothing."""
-
-    def extend(self, moved: Vector, piece: slice) -> None:
-        """The user has changed the piece by so much. Lengthen that, in place, to what the copy gets."""
+        """Replace the values by `exact`, and write to `rounded` what they are now."""
 
 
 class Mirror:
-    """copy: float32[size], zeros beyond the numbers. Whoever calls a method or uses the copy holds the same lock."""
+    """copy: float32[size], padded with zeros. Whoever calls a method or uses the copy holds the same lock."""
 
-    def __init__(self, numbers: Numbers, size: int, ahead: Ahead | None = None) -> None:
+    def __init__(self, tensors: FlatTensors, size: int) -> None:
         self.copy = np.zeros(size, np.float32)
-        self.is_finite = True  # every number copied so far was
-        self._numbers = numbers
-        self._ahead: Ahead | None = None  # the first copy only reads
-        # The user's numbers as the copy knows them. What it has beyond them and its lead is still to be added.
-        self._known = np.zeros(size, np.float32)
-        longest = max(piece.stop - piece.start for piece in numbers.pieces)
+        self.synced = np.zeros(size, np.float32)  # the tensors at the last sync: they are owed copy - synced
+        self.is_finite = True  # of all values copied so far
+        self._tensors = tensors
+        longest = max(piece.stop - piece.start for piece in tensors.pieces)
         self._exact, self._rounded = np.empty((2, longest), np.float32)
-        self._next = 0  # piece to begin with in this round
-        self._under_way: deque[int] = deque()  # pieces
-        self.refresh()
-        self._ahead = ahead
+        self._next = 0  # the piece to begin next
+        self._in_flight: deque[int] = deque()
+        self.sync()
 
-    def turn(self, has_time: Callable[[], bool] = lambda: True, waits: bool = False) -> bool:
-        """Begin or end pieces, at least one, while there is time. True once a round over all of them is complete.
+    def sync_some(self, has_time: Callable[[], bool] = lambda: True, waits: bool = False) -> bool:
+        """Begin or end pieces, at least one, while there is time. True once the sync is complete.
 
-        waits: for a graphics card too. Raises SpecError where the user has replaced the numbers by others.
+        waits: for a GPU too. Raises SpecError where the user has replaced the tensors.
         """
         if self._next == 0:
-            self._numbers.check()
+            self._tensors.check()
         while self._is_unfinished:
-            if self._under_way and (waits or self._numbers.is_ready(self._under_way[0])):
-                self._end(self._under_way.popleft())
-            elif self._next < len(self._numbers.pieces) and len(self._under_way) < UNDER_WAY_MAX:
+            if self._in_flight and (waits or self._tensors.is_ready(self._in_flight[0])):
+                self._end(self._in_flight.popleft())
+            elif self._next < len(self._tensors.pieces) and len(self._in_flight) < IN_FLIGHT_MAX:
                 self._begin(self._next)
                 self._next += 1
             else:
@@ -98,59 +77,58 @@ class Mirror:
         self._next = 0
         return True
 
-    def refresh(self) -> None:
-        """Bring all pieces together, now."""
+    def sync(self) -> None:
+        """Sync all pieces, now."""
         self._next = 0
-        while not self.turn(waits=True):
-            pass
+        self.sync_some(waits=True)
 
-    def break_off(self) -> None:
-        """End the round that is under way, so that others may use the numbers. The copy stays as it is."""
-        while self._under_way:
-            self._end(self._under_way.popleft(), is_wanted=False)
-        self._next = 0
+    def overwrite(self) -> None:
+        """Replace the tensors' values by the copy. Until then, `synced` may serve as scratch memory."""
+        self._cancel()
+        for number, piece in enumerate(self._tensors.pieces):
+            self._tensors.write(number, self.copy[piece], self.synced[piece])
 
-    def give(self) -> None:
-        """Replace the user's numbers by the copy."""
-        self.break_off()
-        for number, piece in enumerate(self._numbers.pieces):
-            self._numbers.write(number, self.copy[piece], self._known[piece])
+    def read(self) -> Vector:
+        """The tensors' values now, as a new vector. The copy stays as it is."""
+        self._cancel()
+        values = np.zeros_like(self.copy)
+        for number, piece in enumerate(self._tensors.pieces):
+            self._tensors.begin(number, values[piece])
+            self._tensors.end(number, values[piece], np.empty_like(values[piece]))
+        return values
 
-    @property
-    def spare(self) -> Vector:
-        """Memory as long as the copy, free to use until the next `give`."""
-        return self._known
+    def write(self, values: Vector) -> None:
+        """Put values into the tensors, after `read`. The copy stays as it is, so this needs no lock."""
+        for number, piece in enumerate(self._tensors.pieces):
+            self._tensors.write(number, values[piece], np.empty_like(values[piece]))
 
     @property
     def _is_unfinished(self) -> bool:
-        return self._next < len(self._numbers.pieces) or bool(self._under_way)
+        return self._next < len(self._tensors.pieces) or bool(self._in_flight)
+
+    def _cancel(self) -> None:
+        while self._in_flight:
+            self._end(self._in_flight.popleft(), is_wanted=False)
+        self._next = 0
 
     def _begin(self, number: int) -> None:
-        piece = self._numbers.pieces[number]
-        change = self._exact[: piece.stop - piece.start]
-        lead = None if self._ahead is None else self._ahead.lead(self.copy[piece], piece)
-        np.subtract(self.copy[piece], self._known[piece], out=change)
-        self._known[piece] = self.copy[piece]
-        if lead is not None:
-            change -= lead
-            self._known[piece] -= lead
-        self._under_way.append(number)
-        self._numbers.begin(number, change)
+        piece = self._tensors.pieces[number]
+        change = np.subtract(self.copy[piece], self.synced[piece], out=self._exact[: piece.stop - piece.start])
+        self.synced[piece] = self.copy[piece]
+        self._in_flight.append(number)
+        self._tensors.begin(number, change)
 
     def _end(self, number: int, is_wanted: bool = True) -> None:
-        piece = self._numbers.pieces[number]
+        piece = self._tensors.pieces[number]
         exact, rounded = (array[: piece.stop - piece.start] for array in (self._exact, self._rounded))
-        self._numbers.end(number, exact, rounded)
-        if not is_wanted:
-            return
-        copy, known = self.copy[piece], self._known[piece]
-        if self._ahead is not None and self._ahead.is_extending:
-            moved = np.subtract(exact, known, out=known)
-            self._ahead.extend(moved, piece)
-            copy += moved
-        else:
-            np.subtract(copy, known, out=known)  # the lead, and what exchanges have changed since `_begin`
-            np.add(exact, known, out=copy)
-        np.copyto(known, rounded)
-        with np.errstate(over="ignore", invalid="ignore"):
-            self.is_finite = self.is_finite and math.isfinite(float(np.dot(exact, exact)))
+        self._tensors.end(number, exact, rounded)
+        if is_wanted:
+            self.copy[piece] -= self.synced[piece]  # leaves what exchanges have changed since `_begin`
+            self.copy[piece] += exact
+            self.synced[piece] = rounded
+            self.is_finite = self.is_finite and is_finite(exact)
+
+
+def is_finite(values: Vector) -> bool:
+    with np.errstate(over="ignore", invalid="ignore"):
+        return math.isfinite(float(np.dot(values, values)))

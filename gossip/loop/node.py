@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Past, keep_keys, router_options
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.external_trainer import ExternalTrainer, first_difference
+from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.mirror import Vector
 from gossip.loop.others_models import mean_with
@@ -34,6 +34,7 @@ from gossip.protocol.interface.messages import Status
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
+from gossip.rule import Rule
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment, from_canonical
@@ -51,6 +52,7 @@ class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # be this member again
+    rule: Rule = field(default_factory=Rule)
 
     def behind_router(self, meet: str | Sequence[str] | None, open_port: bool | None) -> LoopOptions:
         """The same with these arguments of a Python call. Raises SpecError."""
@@ -58,6 +60,17 @@ class LoopOptions(NodeOptions):
 
 
 Wishes = LoopOptions  # its name up to version 0.3.0
+
+
+def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
+    """Where two models differ, in words; "" where they do not."""
+    for own, other in zip(ours, theirs, strict=False):
+        if own != other:
+            return f"ours has {own}, the swarm's {other}"
+    if len(ours) != len(theirs):
+        longer, whose = (ours, "ours") if len(ours) > len(theirs) else (theirs, "the swarm's")
+        return f"only {whose} has {longer[min(len(ours), len(theirs))]}"
+    return ""
 
 
 class OtherModelError(SpecError):
@@ -72,7 +85,7 @@ class BackgroundNode:
     """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
-        self, loop: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
+        self, trainer: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
         """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
 
@@ -85,13 +98,15 @@ class BackgroundNode:
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.others: tuple[Status, ...] = ()  # of the other members that train
-        self.unfrozen = loop.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
+        self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
         self.ticket = ""
         self.folder: Path | None = None
         self.is_over = False  # the run is: its steps are done, or its owner has stopped it
         self.has_ended = threading.Event()
-        self._loop, self._experiment, self._options = loop, experiment, options
+        self._trainer, self._experiment, self._options = trainer, experiment, options
+        self._frozen = trainer.model.frozen
+        self._counted, self._counting = trainer.steps, threading.Condition()  # steps that are in `progress`
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
         self._questions: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
@@ -101,7 +116,7 @@ class BackgroundNode:
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
-        loop.is_over = lambda: self.is_over or self.has_ended.is_set()
+        trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
         self._thread.start()
 
@@ -127,6 +142,11 @@ class BackgroundNode:
         """Change fields of this member's status."""
         self._ask(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
 
+    def wait_until_counted(self, patience_s: float) -> None:
+        """Wait until `progress` includes this member's last step."""
+        with self._counting:
+            self._counting.wait_for(lambda: self._counted >= self._trainer.steps, patience_s)
+
     def recount(self) -> None:
         """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
 
@@ -141,7 +161,7 @@ class BackgroundNode:
         """The mean of our own model and those of members that train now, and of how many models it is."""
 
         def givers(engine: Engine) -> list[tuple[str, bytes]]:
-            members, frozen = engine.node.membership.members, self._loop.frozen
+            members, frozen = engine.node.membership.members, self._frozen
             known = self._others(engine.node, or_linked=True)
             return [each for each in known if frozen.is_in_step_with(members[each[1]].status)]
 
@@ -171,12 +191,12 @@ class BackgroundNode:
             owner_key=load_owner_key(owner).secret.hex() if owner.exists() else "",
             swarm=swarm,
             experiment=RunFolder(folder).experiment().canonical().decode(),
-            steps=self._loop.steps,
+            steps=self._trainer.steps,
             notes=notes,
-            policy=self._loop.policy.state(),
+            policy=self._trainer.policy.state(),
             folder=str(folder.absolute()),
             port=self._port,
-            unfrozen=f"{self._loop.frozen.unfrozen:x}",
+            unfrozen=f"{self._frozen.unfrozen:x}",
         )
 
     def _ask(self, question: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
@@ -205,18 +225,18 @@ class BackgroundNode:
         with contextlib.ExitStack() as stack:
             stack.callback(self._unlock)
             live = self._start(stack)
-            main = MainLoop(live, self._loop, live.observe, **self._resumed(live.ledger))
+            main = MainLoop(live, self._trainer, live.observe, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
-            engine.layout = self._loop.frozen.layout
-            engine.node.membership.set_status(**self._loop.frozen.told())
+            engine.layout = self._frozen.layout
+            engine.node.membership.set_status(**self._frozen.told())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._loop.is_finite else "failed"
-            accuracy = self._loop.accuracy
+            outcome = "finished" if self.is_over else "left" if self._trainer.sync.mirror.is_finite else "failed"
+            accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
             if result.get("cut_off_from"):
@@ -250,18 +270,19 @@ class BackgroundNode:
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
-        if self._loop.frozen.possible:
-            self.unfrozen |= self._loop.frozen.wanted([member.status for member in alive])
+        if self._frozen.possible:
+            self.unfrozen |= self._frozen.wanted([member.status for member in alive])
         if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
-            if {*self.members} - {*members}:
-                self._loop.on_member_gone()
             self.members = members
         if time.monotonic() >= self._ticket_at:
             self._ticket_at = time.monotonic() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._tell_if_cut_off(node.membership.cut_off_from)
-        self._loop.is_alone = not node.links.up
-        self._loop.on_counted(node.life.done.steps)
+        self._trainer.sync.is_alone = not node.links.up
+        if node.life.done.steps != self._counted:
+            with self._counting:
+                self._counted = node.life.done.steps
+                self._counting.notify()
 
     def _tell_if_cut_off(self, members: int) -> None:
         if members and not self.cut_off_from:
@@ -293,7 +314,7 @@ class BackgroundNode:
         """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
         options, saved, invitation = self._options, self._options.past, self._invitation()
         past = None if saved is None else self._past_of(saved)
-        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past))
+        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past, self._trainer.replica.rule))
         transport = live.transport
         self._wake, self.key = transport.wake, transport.key
         self._port = int(transport.endpoint.rpartition(":")[2] or 0)
@@ -301,13 +322,13 @@ class BackgroundNode:
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
         self._compare(live.entry.experiment)
-        self._loop.scales_rate = live.entry.experiment.train.scaling == "members"
+        self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
         self.folder = live.folder.path
         if self._lock is None:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
-        live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._loop.frozen.unfrozen:x}"})
+        live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._frozen.unfrozen:x}"})
         own = [(transport.address, transport.key)] if transport.address else []
         self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()

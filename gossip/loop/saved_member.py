@@ -11,9 +11,10 @@ from typing import Annotated, Any
 import msgspec
 
 from gossip.errors import SpecError
-from gossip.mixing.config import EXTERNAL_TRAINER
+from gossip.mixing.config import DEFAULT_POLICY
 from gossip.mixing.policy import ExchangePolicy
 from gossip.observe import write_atomically
+from gossip.rule import Layout
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.util.text import decode
 
@@ -51,7 +52,7 @@ def read_saved_member(path: Path) -> SavedMember:
     """Raises SpecError, one sentence."""
     try:
         found = msgspec.json.decode(decode(path.read_bytes()), type=SavedMember)
-        ExchangePolicy(1, EXTERNAL_TRAINER, (), has_own_data=True).restore(found.policy)  # checks its form
+        ExchangePolicy(Layout(1), DEFAULT_POLICY).restore(found.policy)  # checks its form
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (KeyError, TypeError, ValueError, RecursionError) as error:

@@ -37,6 +37,7 @@ from gossip.sim.machine import Machine, Timing
 from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm
 from gossip.sim.tuning import SHIPPED, Tuning
+from gossip.sim.user_loops import UserLoops
 from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS, Training
 from gossip.spec import Experiment
 from gossip.spec.run_settings import run_settings
@@ -123,13 +124,15 @@ class Simulation:
         *,
         run_dir: Path | None = None,
         console: SimulationConsole,
+        loops: UserLoops | None = None,
     ) -> None:
+        """loops: what the nodes compute, in place of the plan's workload."""
         self.experiment, self.plan, self.console = experiment, plan, console
         codec = plan.tuning.policy.rule.codec
         if plan.bad is not None:
             check_attack(plan.bad.attack, codec)
         warm_up(console.on_warm_up)
-        self.workload = WORKLOADS[plan.workload](experiment, plan.tuning.policy)
+        self.workload = loops or WORKLOADS[plan.workload](experiment, plan.tuning.policy)
         if not plan.evaluates_nodes and isinstance(self.workload, Training):
             self.workload.evaluated_max = FEW_SAMPLES
         check_memory(self.workload.node_bytes, plan.nodes)
@@ -149,6 +152,8 @@ class Simulation:
             charged=EXCHANGE_CHARGED,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
+        if loops is not None:  # the experiment does not know their optimizer
+            settings = replace(settings, has_second_moments=loops.has_second_moments)
         self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
         self.swarm.events_kept = 0  # events.jsonl holds them all
         self.swarm.on_event, self.swarm.on_end = self._record, self._on_end

@@ -13,6 +13,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from gossip.errors import SpecError
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import CountedByCaller, Swarm
@@ -44,6 +45,7 @@ def join(
     scaling: str = "none",
     renormalise: bool = True,
     shared_buffers: Sequence[str] = (),
+    rule: Rule | None = None,
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -58,14 +60,18 @@ def join(
     scaling: with "members" the optimizer's learning rate is that of one member alone, and each step multiplies it by
     `swarm.rate_scale`. It holds for the whole swarm: a joiner takes the swarm's.
 
-    renormalise: once the members' data prove to be non-IID, BatchNorm layers train with the swarm's running statistics,
+    renormalise: as far as the members' data are non-IID, BatchNorm layers train with the swarm's running statistics,
     until the `with` block ends.
 
     optimizer: or a list of several, of which the last one's steps count. shared_buffers: names of buffers that members
     average like parameters, the same for all members; running statistics always are.
 
+    rule: the update rule and its codec (docs/algorithm.md). All members need the same names of both.
+
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
+    if not isinstance(rule, Rule | None):
+        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
     past = ticket if isinstance(ticket, SavedMember) else None
     options = LoopOptions(
         ticket="" if past is not None or ticket is None else str(ticket),
@@ -75,6 +81,7 @@ def join(
         run_dir=Path(folder) if folder else None,
         past=past,
         fresh=fresh,
+        rule=rule or Rule(),
     ).behind_router(meet, open_port)
     counts = not isinstance(optimizer, CountedByCaller)
     found = listed(optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer)

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import nn
-from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
+from torch.optim import Optimizer
 
 from gossip.errors import SpecError
 
@@ -41,43 +41,3 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Any:
 def holders(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
     """For each parameter that these optimizers hold now: which one does, and in which group."""
     return {each: (one, group) for one in optimizers for group in one.param_groups for each in group["params"]}
-
-
-def are_proportional(optimizers: Sequence[Optimizer]) -> bool:
-    """Whether their steps are known to be in proportion to their learning rates."""
-    return all(type(each) in (SGD, Adam, AdamW, RMSprop) for each in optimizers)
-
-
-class OtherChanges:
-    """Notices that parameters change outside the optimizers' steps, as when a checkpoint is loaded.
-
-    PyTorch counts the changes that are made in place to each tensor, but not those through `.data`, as ours are.
-    """
-
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        self._parameters = [each for each in model.parameters() if not each.is_inference()]  # those have no count
-        self._count, self._has_seen = self._changes(), False
-        before = torch.compiler.disable(lambda *_: self._look())
-        self._hooks = [that_steps(each).register_step_pre_hook(before) for each in optimizers]
-        self._hooks += [after_steps(each, self._note) for each in optimizers]
-
-    def has_happened(self) -> bool:
-        """Whether there was such a change since the last call."""
-        self._look()
-        found, self._has_seen = self._has_seen, False
-        return found
-
-    def remove(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-
-    def _look(self) -> None:
-        before = self._count
-        self._note()
-        self._has_seen |= self._count != before
-
-    def _note(self) -> None:
-        self._count = self._changes()
-
-    def _changes(self) -> int:
-        return sum(each._version for each in self._parameters)

@@ -13,13 +13,13 @@ from torch import nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gossip.errors import SpecError
-from gossip.loop.external_trainer import UserModel
 from gossip.loop.frozen_part import DIGEST, FrozenPart
 from gossip.loop.mirror import Vector
+from gossip.loop.model_sync import UserModel
 from gossip.loop.sketches import sketch
 from gossip.mixing.second_moments import least
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
-from gossip.torch.optimizers import OneOrMore, are_proportional, holders, listed
+from gossip.torch.optimizers import OneOrMore, holders, listed
 from gossip.torch.tensors import Rows, Tensors
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
@@ -28,11 +28,7 @@ NAMES_BYTES_MAX = 30_000  # a swarm's experiment is told in one message of 64 Ki
 
 
 def user_model(
-    model: nn.Module,
-    optimizer: OneOrMore,
-    loss: Callable[[], float] | None = None,
-    has_other_changes: Callable[[], bool] = lambda: False,
-    shared_buffers: Sequence[str] = (),
+    model: nn.Module, optimizer: OneOrMore, loss: Callable[[], float] | None = None, shared_buffers: Sequence[str] = ()
 ) -> UserModel:
     """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
 
@@ -56,7 +52,7 @@ def user_model(
             "floating-point numbers; give all members the same values in other buffers"
         )
     buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
-    parts = _Parts(model, listed(optimizer), loss, has_other_changes, parameters, buffers, trained)
+    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained)
     frozen = [each for name, each in parameters.items() if name not in trained]
     names = (*parts.description(), *([DIGEST + _digest(frozen)] if frozen else []))
     return replace(parts, names=names).exchanged(0)
@@ -69,7 +65,6 @@ class _Parts:
     model: nn.Module
     optimizers: Sequence[Optimizer]
     loss: Callable[[], float] | None
-    has_other_changes: Callable[[], bool]
     parameters: Mapping[str, nn.Parameter]
     buffers: Sequence[str]
     trained: frozenset[str]
@@ -114,18 +109,14 @@ class _Parts:
             for (name, each), start in zip(statistics.items(), numbers.starts[len(trained) :], strict=True)
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
-        stepped = {each for each in holders(self.optimizers) if each.requires_grad}
         return UserModel(
             names=self.names,
-            numbers=numbers,
+            tensors=numbers,
             running_variances=_running_variances(spans),
             momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient else None,
             momentum_coefficient=coefficient,
             second_moments=_second_moments(self.optimizers, trained),
             loss=None if self.loss is None else _evaluated(self.model, self.loss),
-            shortens_steps=are_proportional(self.optimizers)
-            and stepped == {each for each in self.parameters.values() if each.requires_grad},
-            has_other_changes=self.has_other_changes,
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
                 unfrozen=unfrozen,

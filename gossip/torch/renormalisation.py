@@ -28,23 +28,26 @@ class Renormalisation:
     def __init__(self, model: nn.Module, announces: bool = True) -> None:
         """announces: print a line to standard error when it is first switched on."""
         self._model, self._announces = model, announces
-        self._is_on = False
-        self._classes: dict[nn.Module, Any] = {}  # that the switched layers had
+        self._strength = 0.0
+        self._classes: dict[Any, Any] = {}  # that the switched layers had
 
-    def switch(self, is_on: bool) -> None:
-        """Call it between two steps."""
-        if is_on == self._is_on:
+    def set_strength(self, strength: float) -> None:
+        """From 0, which leaves the layers as they were, to 1. Call it between two steps."""
+        if strength == self._strength:
             return
-        self._is_on = is_on
+        if not self._strength:
+            self._classes = {layer: type(layer) for layer in self._model.modules() if _is_plain(layer)}
+        self._strength = strength
         for layer, own in self._classes.items():
-            layer.__class__ = own
-        self._classes = {layer: type(layer) for layer in self._model.modules() if is_on and _is_plain(layer)}
-        for layer in self._classes:
-            layer.__class__ = _renormalised(self._classes[layer])
+            layer.__class__ = _renormalised(own) if strength else own
+            if strength:  # as a tensor: torch.compile would compile anew for each value of a float
+                layer._gossip_strength = layer.running_mean.new_full((), strength, dtype=torch.float32)
+            else:
+                del layer._gossip_strength
         if self._classes and self._announces:
             self._announces = False
             print(
-                "gossip: the members' data are non-IID, so BatchNorm layers train with the swarm's running statistics "
+                "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
                 "(batch renormalisation). To turn that off, join with renormalise=False.",
                 file=sys.stderr,
             )
@@ -63,7 +66,8 @@ def _renormalised(kind: Any) -> Any:
 
     def as_plain(layer: Any, protocol: int) -> tuple[Any, ...]:
         """For pickle and deepcopy."""
-        return copyreg._reconstructor, (kind, object, None), layer.__getstate__()  # type: ignore[attr-defined]
+        state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_strength"}
+        return copyreg._reconstructor, (kind, object, None), state  # type: ignore[attr-defined]
 
     return type(kind.__name__, (kind,), {"forward": forward, "__reduce_ex__": as_plain})
 
@@ -78,8 +82,10 @@ def _forward(layer: Any, inputs: torch.Tensor) -> torch.Tensor:
         offset = centred.mean(others)
         variance = (centred.square_().mean(others) - offset.square()).clamp(min=0)
         inverse = (layer.running_var.float() + layer.eps).rsqrt()
-        r = ((variance + layer.eps).sqrt() * inverse).clamp(1 / R_MAX, R_MAX).to(layer.running_mean.dtype)
-        d = (offset * inverse).clamp(-D_MAX, D_MAX).to(layer.running_mean.dtype)
+        r = ((variance + layer.eps).sqrt() * inverse).clamp(1 / R_MAX, R_MAX)
+        d = (offset * inverse).clamp(-D_MAX, D_MAX)
+        strength, dtype = layer._gossip_strength.to(r.device), layer.running_mean.dtype
+        r, d = (1 + strength * (r - 1)).to(dtype), (strength * d).to(dtype)
     weight, bias = (r, d) if layer.weight is None else (r * layer.weight, d * layer.weight)
     if layer.bias is not None:
         bias = bias + layer.bias

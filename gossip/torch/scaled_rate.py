@@ -24,8 +24,7 @@ class ScaledRate:
     """Between two steps the rates are the user's own, so schedulers, logs and checkpoints never see the factor."""
 
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
-        """optimizer: whose `step` is called. factor: asked before each step. Raises SpecError as `require_rates`."""
-        require_rates(optimizer)
+        """optimizer: whose `step` is called. factor: asked before each step. Groups without a rate are left alone."""
         self._optimizer, self._factor = optimizer, factor
         self._own: list[tuple[dict[str, Any], Any]] = []  # each group with its own rate, during a step
         self._hooks = [
@@ -44,7 +43,8 @@ class ScaledRate:
         if (factor := self._factor()) == 1.0:
             return
         for group in self._optimizer.param_groups:
-            rate = group["lr"]
+            if (rate := group.get("lr")) is None:
+                continue
             self._own.append((group, rate.clone() if isinstance(rate, torch.Tensor) else rate))
             group["lr"] *= factor  # a tensor changes in place: a compiled step keeps reading the same one
 

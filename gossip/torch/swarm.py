@@ -19,7 +19,7 @@ from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
-from gossip.torch.optimizers import OneOrMore, OtherChanges, after_steps, are_proportional, holders, listed, that_steps
+from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.parameters import user_model
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
@@ -38,20 +38,28 @@ class CountedByCaller:
     optimizers: Sequence[Optimizer]
 
 
-def follow_steps(swarm: Any, optimizers: Sequence[Optimizer], counts: bool, hooks: ExitStack) -> None:
-    """Scale the optimizers' learning rates, and count the steps of the last one, until `hooks` is closed.
+def hook_steps(
+    model: nn.Module,
+    optimizer: OneOrMore,
+    controls: Callable[[], tuple[float, float]],
+    on_step: Callable[[], None] | None,
+    renormalise: bool = True,
+    announces: bool = True,
+) -> ExitStack:
+    """Make a loop's steps follow `ExternalTrainer.step_controls`, until the returned stack is closed.
 
-    swarm: a Swarm, or Ranks.
+    on_step: called after each step of the last optimizer. announces: as for `Renormalisation`.
     """
-
-    def factor() -> float:
-        return float((swarm.rate_scale if swarm.scales_rate else 1.0) * swarm.step_share)
-
-    if swarm.scales_rate or are_proportional(optimizers):
+    optimizers, layers = listed(optimizer), Renormalisation(model, announces)
+    with ExitStack() as hooks:
+        hooks.callback(layers.set_strength, 0.0)
         for each in optimizers:
-            hooks.callback(ScaledRate(that_steps(each), factor).remove)
-    if counts:
-        hooks.callback(after_steps(optimizers[-1], swarm.step).remove)
+            hooks.callback(ScaledRate(that_steps(each), lambda: controls()[0]).remove)
+        if on_step is not None:
+            hooks.callback(after_steps(optimizers[-1], on_step).remove)
+        for each in optimizers if renormalise else ():
+            hooks.callback(after_steps(each, lambda: layers.set_strength(controls()[1])).remove)
+        return hooks.pop_all()
 
 
 class Swarm(LoopMember):
@@ -75,7 +83,7 @@ class Swarm(LoopMember):
         shared_buffers: Sequence[str] = (),
         is_rank: bool = False,
     ) -> None:
-        """counts_steps: False where the caller does. is_rank: the caller also scales learning rates."""
+        """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
         optimizers = listed(optimizer)
@@ -89,29 +97,20 @@ class Swarm(LoopMember):
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
         self._buffers, self._buffers_at = Buffers(model, shared_buffers), 0.0
-        with ExitStack() as hooks, ExitStack() as on_failure:
-            changes = OtherChanges(model, optimizers)
-            hooks.callback(changes.remove)
-            own = user_model(model, optimizers, loss, changes.has_happened, shared_buffers)
-            super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
+        own = user_model(model, optimizers, loss, shared_buffers)
+        super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
+        with ExitStack() as on_failure:
             on_failure.callback(self._node.stop, "it could not join")
             for each in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
                 require_rates(that_steps(each))
             self._compare_buffers()
-            if not is_rank:
-                follow_steps(self, optimizers, counts_steps, hooks)
+            controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
+            self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             on_failure.pop_all()
-            self._hooks = hooks.pop_all()
-        self._renormalisation, self._renormalises = Renormalisation(model), renormalise
         _joined.add(model)
 
-    def step(self) -> None:
-        super().step()
-        self._renormalisation.switch(self._renormalises and self.is_non_iid)
-        self._compare_buffers()
-
-    def catch_up(self, patience_s: float) -> None:
-        super().catch_up(patience_s)
+    def _after_step(self) -> None:
+        super()._after_step()
         self._compare_buffers()
 
     def _compare_buffers(self) -> None:
@@ -131,7 +130,6 @@ class Swarm(LoopMember):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hooks.close()
-        self._renormalisation.switch(False)
         _joined.discard(self.model)
         super().__exit__(kind, error, trace)
         if self.left_as is not None:

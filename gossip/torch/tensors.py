@@ -39,7 +39,7 @@ class _UnderWay(NamedTuple):
 
 
 class Tensors:
-    """Implements Numbers."""
+    """Implements `FlatTensors` of loop/mirror.py."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Tensors:
         self._under_way: dict[int, _UnderWay] = {}
         self._streams: dict[torch.device, Any] = {}
         self._parts: list[list[Rows]] = []  # of each piece
-        self.pieces: list[slice[int, int, None]] = []
+        self.pieces: list[slice] = []
         self.size = 0
         self.starts: list[int] = []  # of each tensor
         kind = None  # device and type of the last piece

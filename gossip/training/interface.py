@@ -52,8 +52,6 @@ class AnyTrainer(Protocol):
     """
 
     replica: Replica  # the parameters, x: float32[n * BLOCK], and this node's side of every exchange
-    steps: int  # made so far, those before a restart included
-    longest_gap_s: float  # longest time between two steps since the start
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
@@ -63,6 +61,14 @@ class AnyTrainer(Protocol):
     rate_scale: float  # factor on it
 
     meanwhile: Callable[[], None]  # for a long step to call now and then: serves exchanges, which changes x
+
+    @property
+    def steps(self) -> int:
+        """Made so far, those before a restart included."""
+
+    @property
+    def longest_gap_s(self) -> float:
+        """The longest time between two steps since the start."""
 
     @property
     def samples(self) -> int:

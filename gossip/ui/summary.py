@@ -106,5 +106,6 @@ def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
 
 def _curve(history: NodeHistory) -> Curve:
     """A node's accuracy over the swarm's samples and the node's own bytes."""
-    points = [(point["swarm_samples"], point["bytes_sent"], point["accuracy"]) for point in history.points]
+    evaluated = [point for point in history.points if "accuracy" in point]  # a user's loop may log none
+    points = [(point["swarm_samples"], point["bytes_sent"], point["accuracy"]) for point in evaluated]
     return Curve(history.name, points, joined=history.is_late, end=history.end)

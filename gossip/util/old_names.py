@@ -93,6 +93,7 @@ MOVED = {
     "gossip.locks": "gossip.util.locks",
     "gossip.loop.coming_back": "gossip.loop.resuming",
     "gossip.loop.outside": "gossip.loop.external_trainer",
+    "gossip.loop.short_steps": "gossip.rule.rule",
     "gossip.loop.workers": "gossip.live.workers",
     "gossip.mixing.control_variates": "gossip.rule.rule",
     "gossip.mixing.drift": "gossip.rule.rule",

@@ -41,11 +41,11 @@ MAY_IMPORT = {
     "runs": "backbones data history models net.ledger observe process protocol spec training util __version__",
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "thanks training util __version__",
-    "loop": "codec engine identity kernels live mixing models net observe protocol runs spec training util",
-    "torch": "kernels loop mixing protocol",
+    "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training util",
+    "torch": "kernels loop mixing protocol rule",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
-    "training ui util",
+    "training ui util loop.external_trainer loop.model_sync",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
     "training ui util",
     "apps": "",

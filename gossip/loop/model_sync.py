@@ -1,0 +1,265 @@
+"""The user's thread: counts its steps, syncs its model with x (mirror.py), and applies the update rule to x.
+
+It never waits for exchanges. Syncs have a budget, a share of the loop's time. They come when the node's pace asks for
+one, and in between as far as the budget allows, so that updates and corrections reach the model sooner.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.loop.frozen_part import FrozenPart
+from gossip.loop.mirror import FlatTensors, Mirror, Vector
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.replica import Replica
+from gossip.mixing.second_moments import SecondMoments
+from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
+
+PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
+SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # of the loop's time, at a heterogeneity of 0 and of 1
+# Syncs with the largest budget once a peer is there; it fades over as many more. The rule cannot measure the
+# heterogeneity until the whole model was mixed three times.
+FIRST_SYNCS = 100
+STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
+# Values of a model that is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
+# step, and its correction arrives with the next sync.
+SMALL_MAX = 1 << 19
+# A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
+# half a second, which would otherwise end exchanges for many seconds.
+OUTLIER_RATIO = 5.0
+SQUARES_EVERY = 6  # syncs of the model to one of Adam's second moments, which change slowly
+ALONE_EVERY_S = 0.5  # between two syncs while there is no peer
+LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UserModel:
+    """What members exchange."""
+
+    names: tuple[str, ...]  # of its tensors, with shapes, such as "conv.weight 32x3x3x3"; the same for all members
+    tensors: FlatTensors  # the trained parameters first, then buffers
+    momentum: FlatTensors | None = None  # of the trained parameters, if it may be averaged
+    momentum_coefficient: float = 0.0
+    second_moments: FlatTensors | None = None  # Adam's; they keep the lower bound of mixing/second_moments.py
+    running_variances: Sequence[tuple[slice, slice]] = ()  # where each batch normalisation has its means and variances
+    shared_buffers: Sequence[slice] = ()  # where `tensors` has other values that no optimizer trains
+    loss: Callable[[], float] | None = None  # of the model as it is now, on held-out samples
+    frozen: FrozenPart = field(default_factory=FrozenPart)
+    # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
+    remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
+
+
+class _Moments:
+    """The `OptimizerState` of a user's optimizer: only the moments that exchanges may average."""
+
+    def __init__(self, momentum: Mirror | None, squares: Mirror | None) -> None:
+        self.updates, self.momentum = 0, None if momentum is None else momentum.copy
+        self.second_moments = None if squares is None else SecondMoments(squares.copy)
+        self.has_second_moments = squares is not None
+        self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum.copy}
+
+    def on_foreign_x(self) -> None:
+        """The user's optimizer keeps its state."""
+
+
+class ModelSync:
+    """Methods are for the user's thread, unless they say otherwise. `lock` guards the replica and the mirrors."""
+
+    def __init__(
+        self, model: UserModel, seed: int, steps: int, policy: PolicyConfig, clock: Callable[[], float]
+    ) -> None:
+        dim = model.tensors.size
+        self.mirror = Mirror(model.tensors, size := -(-dim // BLOCK) * BLOCK)
+        self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
+        self.squares = None if model.second_moments is None else Mirror(model.second_moments, size)
+        self._mirrors = [each for each in (self.mirror, self._momentum, self.squares) if each is not None]
+        self.replica = Replica(
+            self.mirror.copy,
+            _Moments(self._momentum, self.squares),
+            Frozen(np.array([(0, dim, TRAINED)], SEGMENT), dim),
+            seed=seed,
+            shares_momentum=model.momentum is not None,
+            running_variances=model.running_variances,
+            buffers=model.shared_buffers,
+            config=policy,
+        )
+        self.lock, self.is_small = threading.Lock(), size <= SMALL_MAX
+
+        # The node's threads set these.
+        self.may_step = threading.Event()  # clear while the run is paused, or the swarm's model is being loaded
+        self.is_over: Callable[[], bool] = lambda: False
+        self.is_alone = True
+        self.scales_rate = False  # the swarm's learning rate grows with its members
+        self.is_received = False  # x came from other members, and is to replace the model
+        self.period = 1  # steps between two reports, as the node's pace asks
+        self.progress_at: Callable[[int], float] = lambda steps: 0.0  # of the run, estimated
+        self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
+
+        # The node's threads read these.
+        self.news = threading.Event()  # wakes the trainer's thread
+        self.steps = self.period_ended_at = steps  # made so far; at the sync that ended the last period
+        self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
+        self.has_new_squares = False
+
+        self._clock = clock
+        self._stepped_at_s = self._synced_at_s = clock()
+        self._begun_at = self._ruled_at = steps  # when the current sync began; that the rule has seen
+        self._oldest_at = self._synced_at = steps  # when the last complete sync began, and ended
+        self._pending: list[Mirror] = []  # of the current sync; the model is taken last, so it is the least stale
+        self._syncs = self._syncs_with_peers = 0
+        self._credit_s = self._cost_s = 0.0  # what syncing may take now, and what it usually takes after a step
+        self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
+        self._is_awaited = self._has_left = False
+
+    @property
+    def every(self) -> int:
+        """Steps in a period. The node's pace does not know yet how long the first steps take."""
+        return min(self.period, max(1, math.ceil(REPORT_S / self.step_s))) if self.step_s else self.period
+
+    @property
+    def has_long_steps(self) -> bool:
+        """Whether each single step is reported."""
+        return self.step_s >= LONG_STEP_S
+
+    @property
+    def budget(self) -> float:
+        """The share of the loop's time that syncs may take."""
+        at_first = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
+        need = max(self.replica.policy.controls.heterogeneity, at_first, self.scales_rate)
+        return SYNC_SHARE + need * (SYNC_SHARE_MAX - SYNC_SHARE)
+
+    def on_step(self) -> None:
+        """The optimizer has made a step. Waits while the run is paused; else it takes a small share of a step."""
+        self.sync_if_awaited()
+        self.wait_while_paused(math.inf)
+        self.count()
+        if self._is_due() and self.lock.acquire(blocking=False):
+            try:
+                if self.may_step.is_set():  # else the final averaging has begun, and x must stay as it is
+                    self._sync_some()
+            finally:
+                self.lock.release()
+        if self.has_long_steps:
+            self.news.set()
+
+    def count(self) -> None:
+        """Count a step, without a sync."""
+        now = self._clock()
+        gap, self._stepped_at_s = now - self._stepped_at_s, now
+        self.steps += 1
+        self.longest_gap_s = max(self.longest_gap_s, gap)
+        self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
+        self._credit_s = min(self._credit_s + self.budget * gap, STALL_MAX * self.step_s)
+        if self.steps >= self.report_at:
+            self.news.set()
+
+    def wait_while_paused(self, patience_s: float) -> bool:
+        """False where the run is over, or paused for longer."""
+        deadline = self._clock() + patience_s
+        while not self.may_step.is_set() and not self.is_over() and (left_s := deadline - self._clock()) > 0:
+            self.may_step.wait(min(left_s, PAUSE_POLL_S))
+            self._stepped_at_s = self._clock()
+        return self.may_step.is_set()
+
+    def sync_now(self, *, takes_x: bool = False) -> None:
+        """Make a complete sync, whatever the budget. takes_x: x replaces the model, as the members' final mean does."""
+        with self.lock:
+            self.is_received |= takes_x
+            self._sync_all()
+
+    def sync_if_awaited(self) -> None:
+        """Make the sync that `stop_steps` waits for."""
+        if self._is_awaited:
+            with self.lock:
+                if self._is_awaited:
+                    self._sync_all()
+                    self.may_step.clear()
+
+    def leave(self, is_sound: bool) -> None:
+        """The user makes no more steps. is_sound: the model is as the last one left it, and others may have it."""
+        with self.lock:
+            self._has_left = True
+            self._last_sync.notify()
+            if is_sound and self.may_step.is_set():
+                with suppress(SpecError):  # the tensors were replaced: the next sync raises it again
+                    self._sync_all(with_rule=False)
+
+    def stop_steps(self) -> None:
+        """Make the user's next step wait. For the trainer's thread, with the lock, which is released for a last sync.
+
+        The final averaging begins with x. After an ordinary sync, some pieces are many steps older than others: three
+        members whose exact mean had 84 % accuracy ended at 51 to 64.
+        """
+        if self.steps > self._oldest_at and self.may_step.is_set() and not self._has_left:
+            self._is_awaited = True
+            self._last_sync.wait(min(LAST_SYNC_S, REPORT_S + 2 * self.step_s))
+            self._is_awaited = False
+        self.may_step.clear()
+
+    def apply_rule(self) -> None:
+        """Make the rule's step for the user's steps that have reached x. For either thread, with the lock."""
+        steps, self._ruled_at = self._synced_at - self._ruled_at, self._synced_at
+        if steps and self.may_step.is_set():
+            self.replica.policy.on_steps(self.replica.x, steps, self.progress_at(self.steps))
+
+    def _is_due(self) -> bool:
+        if self.is_received:
+            return True
+        if self.is_alone and self._stepped_at_s < self._synced_at_s + ALONE_EVERY_S:
+            return False
+        is_needed = self._pending or self.steps >= self.period_ended_at + self.every
+        return self._credit_s > (0.0 if is_needed else self._cost_s)  # an extra sync must not delay a needed one
+
+    def _sync_some(self) -> None:
+        if self.is_received:
+            self._sync_all()
+            return
+        began = self._clock()
+        deadline = math.inf if self.is_small else began + self._credit_s
+        if not self._pending:
+            self._begun_at, with_squares = self.steps, self._syncs % SQUARES_EVERY == 0
+            self._pending = [each for each in self._mirrors if each is not self.squares or with_squares]
+        while self._pending and self._pending[-1].sync_some(lambda: self._clock() < deadline):
+            self.has_new_squares |= self._pending.pop() is self.squares
+        if not self._pending:
+            self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)
+        took_s = min(self._clock() - began, OUTLIER_RATIO * self._cost_s or math.inf)
+        self._cost_s += (took_s - self._cost_s) * (0.1 if self._cost_s else 1.0)
+        self._credit_s -= took_s
+
+    def _sync_all(self, with_rule: bool = True) -> None:
+        if self.is_received:
+            self.is_received = False
+            self.replica.mixer.variances.clip(self.replica.x)
+            for mirror in filter(None, (self.mirror, self._momentum)):  # donors send no second moments
+                mirror.overwrite()
+            return
+        for mirror in self._mirrors:
+            mirror.sync()
+        self.has_new_squares, self._begun_at, self._pending, self._is_awaited = True, self.steps, [], False
+        self._last_sync.notify()
+        self._on_synced(ends_period=True, with_rule=with_rule)
+
+    def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
+        self._syncs += 1
+        self._syncs_with_peers += not self.is_alone
+        self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self._clock()
+        if self.is_small and with_rule:
+            self.apply_rule()
+            # The correction goes to the model at once, unless this sync took several steps: a GPU would be waited for.
+            if self._begun_at == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
+                self.mirror.sync()
+        if ends_period:
+            self.period_ended_at = self.steps
+        if ends_period or not self.is_small:
+            self.news.set()
