@@ -30,6 +30,7 @@ from gossip.codec.answer import encode_answer
 from gossip.codec.offer import encode_offer
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.torch.parameters import user_model
+from gossip.torch.swarm import hook_steps
 
 WORKERS = 4
 
@@ -41,7 +42,14 @@ class Copy:
         self.model, self.text = model_of(1), text
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, betas=(0.9, beta2))
         self.loop = ExternalTrainer(user_model(self.model, self.optimizer), number)
-        self._velocity = np.zeros_like(self.loop.x)
+        self.moments_at = 0  # the step at which an offer last carried second moments
+        self._velocity = np.zeros_like(self.loop.replica.x)
+
+    def follow_rule(self, steps: int) -> None:
+        """Apply the update rule in a run of so many steps. Only the pace is the method's."""
+        self.loop.begin(0)
+        self.loop.set_progress(0.0, 1 / steps)
+        hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.count)
 
     def step(self) -> None:
         loss = self.text.loss(self.model)
@@ -51,10 +59,11 @@ class Copy:
 
     def speed_up(self, momentum: float) -> None:
         """Nesterov's momentum on the steps since the last exchanges."""
-        before = self.loop.x.copy()
-        self.loop.refresh()
-        self._velocity = momentum * self._velocity + (self.loop.x - before)
-        self.loop.x += momentum * self._velocity
+        before = self.loop.replica.x.copy()
+        self.loop.sync.sync_now()
+        self.loop.poll()
+        self._velocity = momentum * self._velocity + (self.loop.replica.x - before)
+        self.loop.replica.x += momentum * self._velocity
 
 
 def play(method: str, rate: float, split: str, given: argparse.Namespace) -> dict[str, Any]:
@@ -62,6 +71,8 @@ def play(method: str, rate: float, split: str, given: argparse.Namespace) -> dic
     copies = [Copy(number, rate, Text(given.text, split, number, WORKERS), given.beta2) for number in range(WORKERS)]
     sent, draw, size = 0.0, random.Random(1), sum(each.numel() for each in copies[0].model.parameters())
     averaged = [Averaged(name, copy.model) for copy in copies]
+    for copy in copies if name == "gossip" else ():
+        copy.follow_rule(given.steps)
     for step in range(1, given.steps + 1):
         for copy in copies:
             copy.step()
@@ -81,14 +92,16 @@ def play(method: str, rate: float, split: str, given: argparse.Namespace) -> dic
 def exchange(copy: Copy, peer: Copy, share: float) -> int:
     """One exchange, as nodes make it. Returns the bytes of both messages."""
     for each in (copy, peer):
-        each.loop.refresh()
+        each.loop.sync.sync_now()
     ours, theirs = copy.loop.replica, peer.loop.replica
-    offer = ours.offer(1, share, skip_in_flight=True)
+    with_moments = (copy.loop.steps - copy.moments_at) * ours.policy.controls.second_moments >= 1.0
+    copy.moments_at = copy.loop.steps if with_moments else copy.moments_at
+    offer = ours.offer(1, share, skip_in_flight=True, with_momentum=with_moments)
     assert offer is not None
     answer, _ = theirs.respond(offer)
     ours.apply(1, answer)
     for each in (copy, peer):
-        each.loop.refresh()
+        each.loop.sync.sync_now()
     return len(encode_offer(offer, ours.mixer.n_blocks).body) + len(encode_answer(answer).body)
 
 

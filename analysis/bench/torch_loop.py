@@ -28,8 +28,9 @@ import torch
 from torch import nn
 
 import gossip.torch as gossip
-from gossip.loop.external_trainer import ExternalTrainer, UserModel
+from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member import LoopMember
+from gossip.loop.model_sync import UserModel
 from gossip.loop.node import LoopOptions
 from gossip.torch.parameters import user_model
 
@@ -81,13 +82,13 @@ def joined(way: str, model: nn.Module, optimizer: Any, ticket: str, folder: Path
     else:
         theirs = user_model(model, optimizer)
         own = ExternalTrainer(theirs, 1)
-        own.is_alone = False
-        own.may_step.set()
-        words = [sys.executable, __file__, "--node", ticket, str(folder), str(theirs.numbers.size), *theirs.names]
+        own.sync.is_alone = False
+        own.sync.may_step.set()
+        words = [sys.executable, __file__, "--node", ticket, str(folder), str(theirs.tensors.size), *theirs.names]
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
             assert node.stdout is not None and node.stdin is not None
             node.stdout.readline()
-            optimizer_hook = optimizer.register_step_post_hook(lambda *_: own.on_step())
+            optimizer_hook = optimizer.register_step_post_hook(lambda *_: own.sync.on_step())
             yield lambda: None
             optimizer_hook.remove()
             node.stdin.close()
@@ -181,7 +182,7 @@ class Silent:
 
 def be_node(ticket: str, folder: str, size: int, *names: str) -> None:
     """Exchange for a loop in another process, until standard input ends."""
-    model = UserModel(names=names, numbers=Silent(size))
+    model = UserModel(names=names, tensors=Silent(size))
     options = LoopOptions(ticket=ticket, listen=HOME, run_dir=Path(folder))
     with LoopMember(model, options, 0, "bench") as member:
         print("ready", flush=True)

@@ -81,7 +81,7 @@ class Fetcher:
                 self._linked.add(event.peer)
             elif isinstance(event, LinkDown):
                 self._linked.discard(event.peer)
-            if (reply := self._reply_in(event)) is not None:
+            if (reply := self.reply_in(event)) is not None:
                 replies.append(reply)
             else:
                 self._on_other(event)
@@ -139,7 +139,7 @@ class Fetcher:
                 self.wait(peer, timeouts.retry_s)
         return bytes(content)
 
-    def _reply_in(self, event: WireEvent) -> Reply | None:
+    def reply_in(self, event: WireEvent) -> Reply | None:
         match event, message_in(event):
             case FramesReceived(peer=peer), Refusal(kind=self._kind) as refusal:
                 return Reply(peer, refusal.number, refusal=refusal.code)

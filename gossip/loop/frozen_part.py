@@ -37,12 +37,12 @@ class FrozenPart:
         """A 64-bit number for the headers of payloads: 0 while nothing is unfrozen."""
         return zlib.crc32(mask_bytes(self.unfrozen)) << 32
 
-    def told(self) -> dict[str, bytes]:
+    def status_fields(self) -> dict[str, bytes]:
         """Fields of this member's status."""
         sketch = bytes([self.has_float16]) + self.sketch if self.sketch else b""
         return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
 
-    def is_in_step_with(self, other: Status) -> bool:
+    def has_layout_of(self, other: Status) -> bool:
         """Whether that member's vector has the same layout."""
         return other.unfrozen == mask_bytes(self.unfrozen)
 
@@ -53,11 +53,11 @@ class FrozenPart:
             found |= int.from_bytes(other.unfrozen, "little") & self.possible
         return found
 
-    def excuses_digest(self, others: Sequence[Status]) -> bool:
+    def matches_by_sketch(self, others: Sequence[Status]) -> bool:
         """Whether these are the swarm's parameters, though they are not described as they were when it began."""
-        told = [other.frozen_sketch for other in others if self.is_in_step_with(other)]
-        has_reason = bool(self.unfrozen) or self.has_float16 or any(each.startswith(b"\1") for each in told)
-        return has_reason and (not told or any(are_near(self.sketch, each[1:]) for each in told))
+        sketches = [other.frozen_sketch for other in others if self.has_layout_of(other)]
+        has_reason = bool(self.unfrozen) or self.has_float16 or any(each.startswith(b"\1") for each in sketches)
+        return has_reason and (not sketches or any(are_near(self.sketch, each[1:]) for each in sketches))
 
 
 def mask_bytes(mask: int) -> bytes:

@@ -32,9 +32,9 @@ SETTLE_S = 60.0  # for the final averaging
 MEAN_WITHIN_S = 30.0  # for others' models to arrive
 LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
-LOSS_EVERY_S = 1.0  # reading a loss may wait for a graphics card
+LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
 ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
-OUT_OF_STEP_S = 60.0  # until the user is told that a member does not exchange the parameters that were unfrozen
+OTHER_LAYOUT_S = 60.0  # until the user is warned that a member does not exchange the parameters that were unfrozen
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
@@ -86,7 +86,7 @@ class LoopMember:
         self._asked = 0
         self._join(model, options, lock)
         try:
-            if self._model.names != model.names and not self._model.frozen.excuses_digest(self._node.others):
+            if self._model.names != model.names and not self._model.frozen.matches_by_sketch(self._node.others):
                 raise OtherModelError(model.names, self._model.names)
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
@@ -139,7 +139,7 @@ class LoopMember:
         self._node = BackgroundNode(
             self._trainer, msgspec.structs.replace(self._experiment, model=described), options, lock
         )
-        self._in_step_at = time.monotonic()
+        self._same_layout_at = time.monotonic()
 
     def _stop_for(self, unfrozen: int) -> UserModel:
         """End the node. Returns the model with these parameters too, for the next one."""
@@ -155,7 +155,7 @@ class LoopMember:
             return
         unfrozen = self._node.unfrozen | frozen.thawed()
         if unfrozen == frozen.unfrozen:
-            self._warn_if_out_of_step()
+            self._warn_of_other_layouts()
             return
         self._count_the_last_steps()
         if self._node.is_over or not self._sync.may_step.is_set() or (past := self.saved()) is None:
@@ -168,14 +168,14 @@ class LoopMember:
         self._trainer.loss, self._trainer.accuracy = before.loss, before.accuracy
         self._sync.sync_now()
 
-    def _warn_if_out_of_step(self) -> None:
+    def _warn_of_other_layouts(self) -> None:
         frozen, now = self._model.frozen, time.monotonic()
-        if not frozen.unfrozen or all(map(frozen.is_in_step_with, self._node.others)):
-            self._in_step_at = max(self._in_step_at, now)
-        elif now > self._in_step_at + OUT_OF_STEP_S:
-            self._in_step_at = math.inf
+        if not frozen.unfrozen or all(map(frozen.has_layout_of, self._node.others)):
+            self._same_layout_at = max(self._same_layout_at, now)
+        elif now > self._same_layout_at + OTHER_LAYOUT_S:
+            self._same_layout_at = math.inf
             warnings.warn(
-                f"parameters were unfrozen, and for {OUT_OF_STEP_S:.0f} s another member has exchanged nothing with "
+                f"parameters were unfrozen, and for {OTHER_LAYOUT_S:.0f} s another member has exchanged nothing with "
                 "this one: it makes no steps, or it has gossip 0.3.0 or older and needs an upgrade",
                 stacklevel=2,
             )
@@ -255,12 +255,12 @@ class LoopMember:
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
     def count(self) -> None:
-        """A step was made; `catch_up` will tell the swarm of its outcome."""
+        """A step was made; `catch_up` will sync the model."""
         self._asked = 0
         self._sync.count()
 
     def catch_up(self, patience_s: float) -> None:
-        """Bring the model and the swarm together, now, unless the run is over, or paused for longer than patience_s.
+        """Sync the model now, unless the run is over, or paused for longer than patience_s.
 
         Raises GossipError as `step` does.
         """
@@ -278,7 +278,7 @@ class LoopMember:
 
     @property
     def every(self) -> int:
-        """Steps after which the swarm would like to see the model again."""
+        """Steps between two syncs, as the node's pace asks."""
         return self._sync.every
 
     @property
@@ -293,7 +293,7 @@ class LoopMember:
     # ----------------------------------------------------------------------------------------------------
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
-        """Tell the swarm how this member does. A loss may be a tensor: it is read about once a second."""
+        """Report how this member does. A loss may be a tensor: it is read about once a second."""
         now = time.monotonic()
         if loss is not None and now >= self._next_loss_at:
             self._next_loss_at = now + LOSS_EVERY_S
@@ -302,7 +302,7 @@ class LoopMember:
             self._trainer.accuracy = float(accuracy)
 
     def status(self) -> list[dict[str, Any]]:
-        """A record for each member, this one first: its loss, steps and traffic, as it told them last."""
+        """A record for each member, this one first: its loss, steps and traffic, as it reported them last."""
         return self._node.records()
 
     @contextmanager

@@ -8,11 +8,10 @@ from __future__ import annotations
 import queue
 from collections.abc import Callable
 
-from gossip.errors import PeerError
-from gossip.live.fetcher import Reply, message_in
+from gossip.live.fetcher import Fetcher, Reply
 from gossip.net import wire
 from gossip.net.transport import ZmqTransport
-from gossip.protocol.interface.messages import FragmentRequest, PayloadKind, Refusal
+from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, WireEvent
 
 
@@ -20,7 +19,8 @@ class MemberLinks:
     """One request to each member at a time. The node's core sees neither the requests nor their replies."""
 
     def __init__(self, transport: ZmqTransport, spec_hash: bytes) -> None:
-        self._transport, self._spec_hash = transport, spec_hash
+        self._transport = transport
+        self._reply_in = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, lambda event: None).reply_in
         self._requests: queue.SimpleQueue[tuple[bytes, int, Callable[[Reply | LinkDown], object]]] = queue.SimpleQueue()
         self._awaited: dict[bytes, tuple[int, Callable[[Reply | LinkDown], object]]] = {}  # by peer
 
@@ -46,21 +46,9 @@ class MemberLinks:
         if not isinstance(event, FramesReceived | LinkDown) or event.peer not in self._awaited:
             return False
         index, deliver = self._awaited[event.peer]
-        outcome = event if isinstance(event, LinkDown) else self._reply_in(event, index)
-        if outcome is not None:
-            del self._awaited[event.peer]
-            deliver(outcome)
+        outcome = event if isinstance(event, LinkDown) else self._reply_in(event)
+        if outcome is None or (isinstance(outcome, Reply) and outcome.number != index):
+            return False
+        del self._awaited[event.peer]
+        deliver(outcome)
         return isinstance(outcome, Reply)
-
-    def _reply_in(self, event: FramesReceived, index: int) -> Reply | None:
-        if isinstance(refusal := message_in(event), Refusal):
-            is_ours = (refusal.kind, refusal.number) == (PayloadKind.FRAGMENT, index)
-            return Reply(event.peer, index, refusal=refusal.code) if is_ours else None
-        if len(event.frames) != 2:
-            return None
-        try:
-            header = wire.decode_header(event.frames[0], self._spec_hash)
-        except PeerError:
-            return None
-        is_ours = (header.kind, header.number) == (PayloadKind.FRAGMENT, index)
-        return Reply(event.peer, index, event.frames[1]) if is_ours else None

@@ -9,21 +9,25 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
-from gossip.identity.owner import OwnerKey, load_owner_key
+from gossip.identity.owner import OwnerKey
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_folder import Past, keep_keys, router_options
+from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.mirror import Vector
-from gossip.loop.others_models import mean_with
+from gossip.loop.others_models import MeanOfModels
 from gossip.loop.records import member_records
+from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
@@ -41,7 +45,7 @@ from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-ANSWER_S = 5.0  # and for its answer to a question
+ANSWER_S = 5.0  # and for the result of a call on it
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
 TICKET_EVERY_S = 1.0  # until it names the present members again
@@ -54,22 +58,17 @@ class LoopOptions(NodeOptions):
     past: SavedMember | None = None  # be this member again
     rule: Rule = field(default_factory=Rule)
 
-    def behind_router(self, meet: str | Sequence[str] | None, open_port: bool | None) -> LoopOptions:
-        """The same with these arguments of a Python call. Raises SpecError."""
-        return replace(self, **router_options(meet, open_port))
-
 
 Wishes = LoopOptions  # its name up to version 0.3.0
 
 
 def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
     """Where two models differ, in words; "" where they do not."""
-    for own, other in zip(ours, theirs, strict=False):
+    for own, other in zip_longest(ours, theirs):
+        if own is None or other is None:
+            return f"only ours has {own}" if other is None else f"only the swarm's has {other}"
         if own != other:
             return f"ours has {own}, the swarm's {other}"
-    if len(ours) != len(theirs):
-        longer, whose = (ours, "ours") if len(ours) > len(theirs) else (theirs, "the swarm's")
-        return f"only {whose} has {longer[min(len(ours), len(theirs))]}"
     return ""
 
 
@@ -109,9 +108,8 @@ class BackgroundNode:
         self._counted, self._counting = trainer.steps, threading.Condition()  # steps that are in `progress`
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
-        self._questions: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
         self._wake: Callable[[], None] = lambda: None
-        self._port = 0
         self._lock = lock
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
@@ -122,25 +120,25 @@ class BackgroundNode:
 
     def stop(self, reason: str) -> None:
         """Leave the swarm in order, now."""
-        self._ask(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
+        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
         self._thread.join(CLOSE_S)
 
     def stop_to_restart(self) -> None:
         """End without telling the others: they would wait for minutes before they dial a member that has left."""
-        self._ask(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
+        self._call(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
-        """The model holds invalid numbers: leave, and give nobody any of them."""
-        self._ask(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
+        """The model is not finite: leave, and send nobody any of it."""
+        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
 
     def refresh(self, patience_s: float = ANSWER_S) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
-        self._ask(lambda engine: self._publish(engine.node), patience_s)
+        self._call(lambda engine: self._publish(engine.node), patience_s)
 
-    def tell(self, **fields: Any) -> None:
+    def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
-        self._ask(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+        self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
 
     def wait_until_counted(self, patience_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
@@ -155,17 +153,17 @@ class BackgroundNode:
             engine.handle(ev.Tick())
             self._publish(engine.node)
 
-        self._ask(count)
+        self._call(count)
 
     def mean_with(self, own: Vector, within_s: float) -> tuple[Vector, int]:
         """The mean of our own model and those of members that train now, and of how many models it is."""
 
-        def givers(engine: Engine) -> list[tuple[str, bytes]]:
+        def peers(engine: Engine) -> list[tuple[str, bytes]]:
             members, frozen = engine.node.membership.members, self._frozen
             known = self._others(engine.node, or_linked=True)
-            return [each for each in known if frozen.is_in_step_with(members[each[1]].status)]
+            return [each for each in known if frozen.has_layout_of(members[each[1]].status)]
 
-        endpoints = self._ask(givers) or []
+        endpoints = self._call(peers) or []
         if self._swarm is None or not endpoints:
             return own, 1
         spec_hash, keys, links = self._swarm
@@ -173,38 +171,26 @@ class BackgroundNode:
         # For members without a link. A key of its own, so that the node's links stay as they are.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return mean_with(own, transport, spec_hash, endpoints, within_s, links)
+            return MeanOfModels(own, transport, spec_hash, endpoints, links).fetch(within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
-        return self._ask(lambda engine: member_records(engine.node)) or []
+        return self._call(lambda engine: member_records(engine.node)) or []
 
     def saved(self) -> SavedMember | None:
         """What this member needs to come back; None once it has left, or where its thread does not answer."""
-        notes, folder = self._ask(lambda engine: engine.notes()), self.folder
-        swarm = read_swarm_file(folder) if folder is not None else None
-        if notes is None or folder is None or swarm is None:
+        notes, folder = self._call(lambda engine: engine.notes()), self.folder
+        if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
-        owner = RunFolder(folder).owner_key
-        return SavedMember(
-            node_key=self._keys.secret.hex(),
-            owner_key=load_owner_key(owner).secret.hex() if owner.exists() else "",
-            swarm=swarm,
-            experiment=RunFolder(folder).experiment().canonical().decode(),
-            steps=self._trainer.steps,
-            notes=notes,
-            policy=self._trainer.policy.state(),
-            folder=str(folder.absolute()),
-            port=self._port,
-            unfrozen=f"{self._frozen.unfrozen:x}",
-        )
+        member = member_in(folder, self._trainer.steps)
+        return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
-    def _ask(self, question: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
-        """The answer of the node's thread; None where it does not answer."""
+    def _call(self, call: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
+        """Call it on the node's thread. Returns the result; None where that does not come in time."""
         if self.has_ended.is_set():
             return None
         answer: Future[Any] = Future()
-        self._questions.put((question, answer))
+        self._calls.put((call, answer))
         self._wake()
         try:
             return answer.result(patience_s)
@@ -218,18 +204,18 @@ class BackgroundNode:
             self.failure = error
         finally:
             self.has_ended.set()
-            while not self._questions.empty():
-                self._questions.get()[1].set_exception(TimeoutError())
+            while not self._calls.empty():
+                self._calls.get()[1].set_exception(TimeoutError())
 
     def _run(self) -> None:
         with contextlib.ExitStack() as stack:
-            stack.callback(self._unlock)
+            stack.callback(lambda: self._lock and self._lock.release())
             live = self._start(stack)
             main = MainLoop(live, self._trainer, live.observe, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
             engine.layout = self._frozen.layout
-            engine.node.membership.set_status(**self._frozen.told())
+            engine.node.membership.set_status(**self._frozen.status_fields())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
@@ -245,10 +231,6 @@ class BackgroundNode:
                 )
             live.folder.note(result=result)
 
-    def _unlock(self) -> None:
-        if self._lock is not None:
-            self._lock.release()
-
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
         """What the main loop does in each round for the user's thread."""
         links.send_requests()
@@ -257,9 +239,9 @@ class BackgroundNode:
             self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
             self.ticket = self._ticket.text()
         self._publish(engine.node)
-        while not self._questions.empty():
-            question, answer = self._questions.get()
-            answer.set_result(question(engine))
+        while not self._calls.empty():
+            call, answer = self._calls.get()
+            answer.set_result(call(engine))
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
@@ -277,14 +259,14 @@ class BackgroundNode:
         if time.monotonic() >= self._ticket_at:
             self._ticket_at = time.monotonic() + TICKET_EVERY_S
             self._renew_ticket(node)
-        self._tell_if_cut_off(node.membership.cut_off_from)
+        self._notify_if_cut_off(node.membership.cut_off_from)
         self._trainer.sync.is_alone = not node.links.up
         if node.life.done.steps != self._counted:
             with self._counting:
                 self._counted = node.life.done.steps
                 self._counting.notify()
 
-    def _tell_if_cut_off(self, members: int) -> None:
+    def _notify_if_cut_off(self, members: int) -> None:
         if members and not self.cut_off_from:
             self._options.on_notice("no link to any other member: this one is cut off, and keeps trying to reach them")
         elif self.cut_off_from and not members:
@@ -317,7 +299,6 @@ class BackgroundNode:
         live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past, self._trainer.replica.rule))
         transport = live.transport
         self._wake, self.key = transport.wake, transport.key
-        self._port = int(transport.endpoint.rpartition(":")[2] or 0)
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)

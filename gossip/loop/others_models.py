@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import queue
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -30,136 +30,76 @@ BUSY_S = 0.3  # until a member that serves others is asked again
 Endpoint = tuple[str, bytes]  # HOST:PORT, several with commas, or ""; public key
 
 
-def mean_with(
-    own: Vector,
-    transport: ZmqTransport,
-    spec_hash: bytes,
-    endpoints: Sequence[Endpoint],
-    within_s: float,
-    links: MemberLinks | None = None,
-) -> tuple[Vector, int]:
-    """The mean of our model, float32[n * BLOCK], and those that arrive in time from the members at these endpoints.
-
-    Returns it with the number of models that all of its parts have.
-    transport: dials the members that `links` does not reach. It has a permit for the swarm, and no other user.
-    """
-    asked = endpoints[:ASKED_MAX]
-    mean = _Mean(own, [key for _, key in asked])
-    routes = _Routes(links, transport, spec_hash, asked, mean)
-    deadline = time.monotonic() + within_s
-    while mean.awaits_some and (now := time.monotonic()) < deadline:
-        routes.poll(min(deadline, mean.ask(routes.request, now)) - now)
-    return mean.result()
-
-
-class _Routes:
-    """Reaches each member over the node's link with it; where there is none, by dialing it once."""
+class MeanOfModels:
+    """Adds up fragments as they arrive. Each member is asked for one at a time."""
 
     def __init__(
-        self,
-        links: MemberLinks | None,
-        transport: ZmqTransport,
-        spec_hash: bytes,
-        asked: Sequence[Endpoint],
-        mean: _Mean,
+        self, own: Vector, transport: ZmqTransport, spec_hash: bytes, peers: Sequence[Endpoint], links: MemberLinks
     ) -> None:
-        self._links, self._transport, self._mean = links, transport, mean
+        """own: our model, float32[n * BLOCK].
+
+        transport: dials, once each, the members that `links` does not reach. It has a permit, and no other user.
+        """
+        self._links, self._transport = links, transport
+        self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()  # from the node's thread
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._on_event)
-        self._undialed = {key: addresses for addresses, key in asked}
-        self._from_links: queue.SimpleQueue[Reply | LinkDown] = queue.SimpleQueue()
-
-    def request(self, peer: bytes, index: int) -> None:
-        if self._transport.is_up(peer):
-            self._fetcher.send(peer, FragmentRequest(index))
-        elif self._links is not None:
-            self._links.request(peer, index, self._deliver)
-        else:
-            self._deliver(LinkDown(peer, "there is no link"))
-
-    def poll(self, timeout_s: float) -> None:
-        """Pass on to the mean what has arrived. Waits for the first event, `timeout_s` at most."""
-        for reply in self._fetcher.poll(timeout_s):
-            self._mean.on_reply(reply)
-        while not self._from_links.empty():
-            if isinstance(outcome := self._from_links.get(), Reply):
-                self._mean.on_reply(outcome)
-            else:
-                self._on_event(outcome)
-
-    def _deliver(self, outcome: Reply | LinkDown) -> None:
-        self._from_links.put(outcome)
-        self._transport.wake()
-
-    def _on_event(self, event: WireEvent) -> None:
-        match event:
-            case LinkUp(peer=peer):
-                self._mean.ask_again(peer, 0.0)
-            case LinkDown(peer=peer) | LinkRefused(peer=peer):
-                if addresses := self._undialed.pop(peer, ""):
-                    self._mean.ask_again(peer, math.inf)
-                    self._fetcher.dial(peer, addresses)
-                else:
-                    self._mean.forget(peer)
-
-
-class _Mean:
-    """The sum of the fragments so far, and which ones each member still has to send."""
-
-    def __init__(self, own: Vector, givers: Sequence[bytes]) -> None:
+        self._undialed = {key: addresses for addresses, key in peers[:ASKED_MAX]}
         self._total, self._counts = own.copy(), np.ones(own.size // BLOCK, np.float32)
         fragments = fragment_count(self._counts.size)
         # Each begins with another fragment: where time is short, every part has some.
-        self._left = {
-            key: [(number * fragments // len(givers) + index) % fragments for index in range(fragments)]
-            for number, key in enumerate(givers)
+        self._missing = {
+            key: [(number * fragments // len(self._undialed) + index) % fragments for index in range(fragments)]
+            for number, key in enumerate(self._undialed)
         }
-        self._ask_at = dict.fromkeys(givers, 0.0)  # infinite for one that owes us an answer, or is being dialed
+        self._ask_at = dict.fromkeys(self._missing, 0.0)  # infinite while a reply or a dial is awaited
 
-    @property
-    def awaits_some(self) -> bool:
-        return bool(self._left)
-
-    def ask(self, request: Callable[[bytes, int], None], now: float) -> float:
-        """Ask those whose time has come for their next fragments. Returns when to ask again."""
-        for key, at in self._ask_at.items():
-            if at <= now:
-                request(key, self._left[key][0])
-                self._ask_at[key] = math.inf
-        return min(self._ask_at.values(), default=math.inf)
-
-    def ask_again(self, peer: bytes, at: float) -> None:
-        if peer in self._left:
-            self._ask_at[peer] = at
-
-    def on_reply(self, reply: Reply) -> None:
-        if reply.peer not in self._ask_at:
-            return
-        if reply.refusal is not None:
-            self._ask_at[reply.peer] = time.monotonic() + BUSY_S
-            return
-        try:
-            self._add(reply.peer, reply.number, reply.body)
-        except PeerError:
-            self.forget(reply.peer)
-
-    def result(self) -> tuple[Vector, int]:
+    def fetch(self, within_s: float) -> tuple[Vector, int]:
+        """The mean of what arrives in time, and the number of models that all of its parts have. Call it once."""
+        deadline = time.monotonic() + within_s
+        while self._ask_at and (now := time.monotonic()) < deadline:
+            for peer in [peer for peer, at in self._ask_at.items() if at <= now]:
+                self._ask_at[peer] = math.inf
+                if self._transport.is_up(peer):
+                    self._fetcher.send(peer, FragmentRequest(self._missing[peer][0]))
+                else:
+                    self._links.request(peer, self._missing[peer][0], self._deliver)
+            for reply in self._fetcher.poll(min(deadline, *self._ask_at.values()) - now):
+                self._on_event(reply)
+            while not self._events.empty():
+                self._on_event(self._events.get())
         self._total /= np.repeat(self._counts, BLOCK)
         return self._total, int(self._counts.min())
 
-    def _add(self, peer: bytes, index: int, body: bytes) -> None:
-        if index != self._left[peer][0]:
-            return
-        fragment = decode_fragment(body, self._counts.size, index)
-        blocks = slice(fragment.first, fragment.first + fragment.count)
-        numbers = np.empty(fragment.count * BLOCK, np.float32)
-        absmax.dequantise(fragment.x_peaks, fragment.x_levels, numbers)
-        self._total[blocks.start * BLOCK : blocks.stop * BLOCK] += numbers
-        self._counts[blocks] += 1
-        del self._left[peer][0]
-        self._ask_at[peer] = 0.0
-        if not self._left[peer]:
-            self.forget(peer)
+    def _deliver(self, outcome: Reply | LinkDown) -> None:
+        self._events.put(outcome)
+        self._transport.wake()
 
-    def forget(self, peer: bytes) -> None:
-        self._left.pop(peer, None)
-        self._ask_at.pop(peer, None)
+    def _on_event(self, event: Reply | WireEvent) -> None:
+        if not isinstance(event, Reply | LinkUp | LinkDown | LinkRefused) or (peer := event.peer) not in self._ask_at:
+            return
+        if isinstance(event, LinkUp):
+            self._ask_at[peer] = 0.0
+        elif isinstance(event, Reply):
+            if event.refusal is not None:
+                self._ask_at[peer] = time.monotonic() + BUSY_S
+            elif event.number == self._missing[peer][0]:
+                self._add(peer, event.body)
+        elif addresses := self._undialed.pop(peer, ""):
+            self._ask_at[peer] = math.inf
+            self._fetcher.dial(peer, addresses)
+        else:
+            del self._ask_at[peer]
+
+    def _add(self, peer: bytes, body: bytes) -> None:
+        del self._ask_at[peer]
+        try:
+            fragment = decode_fragment(body, self._counts.size, self._missing[peer].pop(0))
+        except PeerError:
+            return
+        blocks = slice(fragment.first, fragment.first + fragment.count)
+        values = np.empty(fragment.count * BLOCK, np.float32)
+        absmax.dequantise(fragment.x_peaks, fragment.x_levels, values)
+        self._total[blocks.start * BLOCK : blocks.stop * BLOCK] += values
+        self._counts[blocks] += 1
+        if self._missing[peer]:
+            self._ask_at[peer] = 0.0

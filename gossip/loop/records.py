@@ -23,7 +23,7 @@ def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:
         "phase": Phase(status.phase).name.lower(),
         "step": status.step,
         "steps_per_s": round(status.samples_per_s, 4),
-        "loss": round(status.loss, 5) if status.loss else None,  # 0 stands for none: it has told no loss yet
+        "loss": round(status.loss, 5) if status.loss else None,  # 0 stands for none: it has logged no loss yet
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,

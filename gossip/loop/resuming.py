@@ -7,7 +7,7 @@ tickets that name it stay good. Its folder holds its keys and the members that i
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -39,7 +39,8 @@ def member_before(
         return None
     swarm_id = parse_ticket(options.ticket).swarm_id.hex() if options.ticket else ""
     running = None
-    for folder in _folders(options.run_dir):
+    newest_first = [] if options.run_dir else sorted(RUNS.glob("*/swarm.json"), key=lambda file: -file.stat().st_mtime)
+    for folder in [options.run_dir] if options.run_dir else [file.parent for file in newest_first]:
         try:
             if not _fits(folder, experiment, swarm_id, describes):
                 continue
@@ -50,7 +51,9 @@ def member_before(
         except (GossipError, OSError):  # another run, which is damaged or somebody else's
             continue
         try:
-            return _member_of(folder), lock
+            log = RunFolder(folder).events
+            statuses = read_events(log, names=("status",), with_older=False) if log.exists() else ()
+            return member_in(folder, max((int(each.get("step", 0)) for each in statuses), default=0)), lock
         except BaseException:
             lock.release()
             raise
@@ -64,15 +67,6 @@ def member_before(
             stacklevel=2,
         )
     return None
-
-
-def _folders(wanted: Path | None) -> Iterator[Path]:
-    """Where a run may be, the newest first."""
-    if wanted is not None:
-        yield wanted
-        return
-    found = [file.parent for file in RUNS.glob("*/swarm.json")]
-    yield from sorted(found, key=lambda folder: (folder / "swarm.json").stat().st_mtime, reverse=True)
 
 
 def _fits(folder: Path, experiment: Experiment, swarm_id: str, describes: Describes) -> bool:
@@ -91,17 +85,17 @@ def _unfrozen_in(run: RunFolder) -> str:
     return str(run.notes().get("node", {}).get("unfrozen", "0"))
 
 
-def _member_of(folder: Path) -> SavedMember:
+def member_in(folder: Path, steps: int) -> SavedMember:
+    """The member of a run folder that has a swarm file, without the notes that belong to a model."""
     run, swarm = RunFolder(folder), read_swarm_file(folder)
     assert swarm is not None
-    told = read_events(run.events, names=("status",), with_older=False) if run.events.exists() else ()
     listened = str(run.notes().get("node", {}).get("listen", ""))
     return SavedMember(
         node_key=load_keys(run.node_key).secret.hex(),
         owner_key=load_owner_key(run.owner_key).secret.hex() if run.owner_key.exists() else "",
         swarm=swarm,
         experiment=run.experiment().canonical().decode(),
-        steps=max((int(event.get("step", 0)) for event in told), default=0),
+        steps=steps,
         notes={},
         folder=str(folder.absolute()),
         port=int(listened.rpartition(":")[2] or 0),

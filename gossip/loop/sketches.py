@@ -1,6 +1,6 @@
-"""Compares tensors that members do not exchange, by a few random projections of some of their numbers.
+"""Compares tensors that members do not exchange, by a few random projections of some of their values.
 
-Unlike a digest, a sketch stays almost the same where a member keeps the numbers in a type of fewer bits.
+Unlike a digest, a sketch stays almost the same where a member keeps the values in a type of fewer bits.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ SMALLEST, LARGEST = 1e-3, 6e4  # sizes beyond which float16 differs too much fro
 def sketch(samples: Sequence[Vector], size: int) -> bytes:
     """`size` bytes, an even number from 4: the logarithm of the tensors' scale, then projections, all float16.
 
-    samples: some numbers of each tensor, float32[any].
+    samples: some values of each tensor, float32[any].
     """
     parts = [np.nan_to_num(each).clip(-LARGEST, LARGEST).astype(np.float64) for each in samples if each.size]
     if not parts:
         return bytes(size)
     scales = [max(SMALLEST, float(np.sqrt(np.mean(each**2)))) for each in parts]
-    numbers = np.concatenate([each / scale for each, scale in zip(parts, scales, strict=True)])
+    values = np.concatenate([each / scale for each, scale in zip(parts, scales, strict=True)])
     found = [np.log(scales).mean()]
     for number in range(size // 2 - 1):  # from a hash, which is the same in every version of NumPy
-        weights = np.frombuffer(hashlib.shake_128(bytes([number])).digest(numbers.size), np.int8) + 0.5
-        found.append(np.dot(weights, numbers) / np.linalg.norm(weights))
+        weights = np.frombuffer(hashlib.shake_128(bytes([number])).digest(values.size), np.int8) + 0.5
+        found.append(np.dot(weights, values) / np.linalg.norm(weights))
     return np.array(found, "<f2").tobytes()
 
 
 def are_near(ours: bytes, theirs: bytes) -> bool:
-    """Whether two sketches are of the same numbers. theirs: any bytes."""
+    """Whether two sketches are of the same values. theirs: any bytes."""
     if len(ours) != len(theirs):
         return False
     own, other = (np.frombuffer(each, "<f2").astype(np.float32) for each in (ours, theirs))

@@ -48,8 +48,8 @@ class Buffers:
     def news(self, ours: bytes, others: Iterable[bytes]) -> str:
         """A warning of those that differ from other members' by these sketches, unless it was given; else ""."""
         spans = [slice(start, start + GROUP_BYTES) for start in range(0, len(ours), GROUP_BYTES)]
-        told = [each for each in others if len(each) == len(ours)]
-        differ = {n for n, span in enumerate(spans) for each in told if not are_near(ours[span], each[span])}
+        theirs = [each for each in others if len(each) == len(ours)]
+        differ = {n for n, span in enumerate(spans) for each in theirs if not are_near(ours[span], each[span])}
         names = [name for number in sorted(differ - self._named) for name in self._groups[number]]
         self._named |= differ
         if not names:

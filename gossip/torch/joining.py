@@ -11,6 +11,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from gossip.errors import SpecError
+from gossip.live.node_folder import router_options
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
@@ -82,7 +83,8 @@ def join(
         past=past,
         fresh=fresh,
         rule=rule or Rule(),
-    ).behind_router(meet, open_port)
+        **router_options(meet, open_port),
+    )
     counts = not isinstance(optimizer, CountedByCaller)
     found = listed(optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer)
     own, stepping = unwrapped(model), found if len(found) > 1 else found[0]

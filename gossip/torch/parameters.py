@@ -24,7 +24,7 @@ from gossip.torch.tensors import Rows, Tensors
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
 SAMPLED = 1024  # numbers of a tensor that its digest or sketch is made from
-NAMES_BYTES_MAX = 30_000  # a swarm's experiment is told in one message of 64 KiB
+NAMES_BYTES_MAX = 30_000  # a swarm's experiment is sent in one message of 64 KiB
 
 
 def user_model(
@@ -101,17 +101,17 @@ class _Parts:
 
         def at_least(rows: Rows) -> torch.Tensor | None:
             """A change is some steps old, and a variance may have shrunk since. Below 0, evaluations would give NaN."""
-            return rows.of(numbers.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
+            return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
 
-        numbers: Tensors = Tensors(lambda: [*trained, *self._checked_buffers()], len(trained), at_least)
+        tensors: Tensors = Tensors(lambda: [*trained, *self._checked_buffers()], len(trained), at_least)
         spans = {
             name: slice(start, start + each.numel())
-            for (name, each), start in zip(statistics.items(), numbers.starts[len(trained) :], strict=True)
+            for (name, each), start in zip(statistics.items(), tensors.starts[len(trained) :], strict=True)
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
         return UserModel(
             names=self.names,
-            tensors=numbers,
+            tensors=tensors,
             running_variances=_running_variances(spans),
             momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient else None,
             momentum_coefficient=coefficient,

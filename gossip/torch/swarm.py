@@ -118,9 +118,9 @@ class Swarm(LoopMember):
             return
         self._buffers_at = now + BUFFERS_EVERY_S
         if ours := self._buffers.sketch():
-            self._node.tell(buffer_sketch=ours)
+            self._node.set_status(buffer_sketch=ours)
             if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
-                warnings.warn(news, stacklevel=4)
+                warnings.warn(news, stacklevel=5)
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, for a DataLoader."""

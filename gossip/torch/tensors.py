@@ -30,7 +30,7 @@ class Rows(NamedTuple):
         return tensor if not tensor.dim() or self.end - self.first == tensor.shape[0] else tensor[self.first : self.end]
 
 
-class _UnderWay(NamedTuple):
+class _InFlight(NamedTuple):
     """The sums that `begin` made, on their way to the CPU's memory."""
 
     exact: Sequence[torch.Tensor]  # of each part of the piece
@@ -54,7 +54,7 @@ class Tensors:
         self._least = least
         self._find = find
         self._tensors = find()
-        self._under_way: dict[int, _UnderWay] = {}
+        self._in_flight: dict[int, _InFlight] = {}
         self._streams: dict[torch.device, Any] = {}
         self._parts: list[list[Rows]] = []  # of each piece
         self.pieces: list[slice] = []
@@ -91,7 +91,7 @@ class Tensors:
     def begin(self, piece: int, change: Vector) -> None:
         own = self._own(piece)
         if own[0].device.type == "cuda":
-            self._under_way[piece] = self._begin_on_card(piece, own, torch.from_numpy(change))
+            self._in_flight[piece] = self._begin_on_card(piece, own, torch.from_numpy(change))
             return
         sums = own if own[0].element_size() >= 4 else [part.float() for part in own]
         if change.any():
@@ -102,15 +102,15 @@ class Tensors:
             if sums is not own:
                 for part, exact in zip(own, sums, strict=True):
                     part.copy_(exact)
-        self._under_way[piece] = _UnderWay(sums, own[0].dtype)
+        self._in_flight[piece] = _InFlight(sums, own[0].dtype)
 
     def is_ready(self, piece: int) -> bool:
-        event = self._under_way[piece].event
+        event = self._in_flight[piece].event
         return event is None or event.query()
 
     @torch.no_grad()
     def end(self, piece: int, exact: Vector, rounded: Vector) -> None:
-        done = self._under_way.pop(piece)
+        done = self._in_flight.pop(piece)
         if done.event is not None:
             done.event.synchronize()
         copy = torch.from_numpy(exact)
@@ -125,7 +125,7 @@ class Tensors:
             part.copy_(given)
         _round(exact, rounded, own[0].dtype)
 
-    def _begin_on_card(self, piece: int, own: Sequence[torch.Tensor], given: torch.Tensor) -> _UnderWay:
+    def _begin_on_card(self, piece: int, own: Sequence[torch.Tensor], given: torch.Tensor) -> _InFlight:
         """Add on the loop's own stream, between two of its steps; copy there and back on another."""
         device = own[0].device
         copying = self._streams.setdefault(device, torch.cuda.Stream(device))
@@ -148,7 +148,7 @@ class Tensors:
             download.copy_(exact, non_blocking=True)
             event = copying.record_event()
         exact.record_stream(copying)
-        return _UnderWay([download], own[0].dtype, event)
+        return _InFlight([download], own[0].dtype, event)
 
     def _own(self, piece: int) -> list[torch.Tensor]:
         """The parts of the user's tensors that lie in this piece.

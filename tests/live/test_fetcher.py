@@ -13,7 +13,7 @@ import pytest
 from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.live import fetcher
 from gossip.live.fetcher import WINDOW, Fetcher, Timeouts
-from gossip.loop.others_models import mean_with
+from gossip.loop.others_models import MeanOfModels
 from gossip.net import wire
 from gossip.protocol.interface.messages import PIECE_BYTES, VERSION, Header, PayloadKind, Refusal, WorkRequest
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
@@ -124,5 +124,6 @@ def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
         return [*unrelated(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
 
     transport: Any = ScriptedTransport(answer)
-    mean, models = mean_with(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], 5.0)
+    no_links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
+    mean, models = MeanOfModels(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], no_links).fetch(5.0)
     assert models == 2 and mean == pytest.approx(2.0, abs=0.05)

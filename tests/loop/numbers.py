@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from gossip.loop.external_trainer import UserModel
 from gossip.loop.mirror import Vector
+from gossip.loop.model_sync import UserModel
 from gossip.loop.node import LoopOptions
 
 
@@ -39,7 +39,7 @@ class Weights:
 
 
 def model(weights: Weights, *names: str, **more: Any) -> UserModel:
-    return UserModel(names=names or (f"w {weights.size}",), numbers=weights, **more)
+    return UserModel(names=names or (f"w {weights.size}",), tensors=weights, **more)
 
 
 def options(folder: Path, ticket: str = "", **more: Any) -> LoopOptions:

@@ -12,7 +12,6 @@ import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -21,13 +20,14 @@ import pytest
 import gossip
 from gossip.errors import GossipError
 from gossip.live.workers import LiveWorkers
-from gossip.loop import external_trainer
-from gossip.loop.external_trainer import ExternalTrainer, first_difference
+from gossip.loop import model_sync
+from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member import LoopMember
 from gossip.loop.member_links import MemberLinks
-from gossip.loop.node import LoopOptions
+from gossip.loop.model_sync import ModelSync
+from gossip.loop.node import LoopOptions, first_difference
 from gossip.loop.saved_member import read_saved_member
-from gossip.mixing.config import DriftConfig, PolicyConfig
+from gossip.mixing.config import PolicyConfig
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.peer_stats import PeerStats
 from gossip.mixing.update import Update
@@ -36,6 +36,7 @@ from gossip.net.tickets import parse_ticket
 from gossip.protocol import isolation
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.wire_events import LinkDown
+from gossip.rule import Rule, State
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
 from tests.loop.numbers import Weights, model, options
@@ -126,10 +127,11 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     thread = beside(first, weights[0], 0.0)
     for _ in range(40):
         step(other, weights[1], 2.0)
-    with other._loop.lock:
-        other._loop.policy.trust._peers[b"bad"] = PeerStats(strikes=9)
+    with other._trainer.lock:
+        other._trainer.policy.trust._peers[b"bad"] = PeerStats(strikes=9)
     saved = other.saved()
     assert saved is not None
+    saved.policy["alignment"] = {"value": saved.policy.pop("persistence")}  # version 0.4.0 had this key instead
     saved.write(tmp_path / "member")
     assert (tmp_path / "member").stat().st_mode & 0o077 == 0, "it holds keys"
     kept = weights[1].w.copy()
@@ -139,9 +141,9 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     again.w[:] = kept  # from the user's own checkpoint
     past = read_saved_member(tmp_path / "member")
     back = LoopMember(model(again), options(tmp_path / "b", past=past), 0, "numbers")
-    assert back.key == other.key and back._loop.steps >= 40
-    assert back._loop.policy.trust.distrusted == {b"bad"}
-    assert back._node._port == other._node._port, "others dial it where it was"
+    assert back.key == other.key and back._trainer.steps >= 40
+    assert back._trainer.policy.trust.distrusted == {b"bad"}
+    assert back.saved().port == past.port > 0, "others dial it where it was"
     assert np.abs(again.w - kept).max() < 0.5, "it goes on from its own model"
     for _ in range(600):
         if first.members == 2:
@@ -165,16 +167,13 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
     first.__exit__(None, None, None)
 
 
-def test_a_loop_reports_ever_sooner_as_the_end_comes_near(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_loop_reports_ever_sooner_as_the_end_comes_near() -> None:
     """So a run of fast steps ends within a few of them, not half a second late."""
-    monkeypatch.setattr(
-        external_trainer, "time", SimpleNamespace(monotonic=lambda: 0.0)
-    )  # no report is due by the clock
-    loop, reported = ExternalTrainer(model(Weights()), seed=1), []
+    loop, reported = ExternalTrainer(model(Weights()), seed=1, clock=lambda: 0.0), []
     loop.set_progress(0.0, 1 / 64)
     for _ in range(64):
-        loop.count()
-        if loop.news.is_set() and (done := loop.advance()) is not None:
+        loop.sync.count()
+        if loop.sync.news.is_set() and (done := loop.advance()) is not None:
             reported.append(done.steps)
             loop.set_progress(done.steps / 64, 1 / 64)
     assert reported == [32, 48, 56, 60, 62, 63, 64]
@@ -195,14 +194,14 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     weights = Weights(piece=100)
     loop = ExternalTrainer(model(weights), seed=1)
     loop.period = 100_000  # no copy is due
-    loop.is_over = lambda: not loop.may_step.is_set()
+    loop.sync.is_over = lambda: not loop.sync.may_step.is_set()
     loop.begin(0)
 
     def train() -> None:
-        while loop.may_step.is_set():
+        while loop.sync.may_step.is_set():
             weights.w += 1.0
             time.sleep(0.002)
-            loop.on_step()
+            loop.sync.on_step()
 
     thread = threading.Thread(target=train)
     thread.start()
@@ -210,7 +209,7 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
         time.sleep(0.001)
     with loop.lock:
         loop.pause()
-        taken = loop.x[:700].copy()
+        taken = loop.replica.x[:700].copy()
     thread.join(10.0)
     assert taken.min() == taken.max() == weights.w[0] > 5
 
@@ -233,15 +232,16 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
 
 
 def test_a_copy_that_took_several_steps_is_not_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model_sync, "SMALL_MAX", 0)
     loop, waits = ExternalTrainer(model(Weights()), seed=1), []
     loop.begin(0)
-    while not loop._rounds:
-        loop.steps += 1
-        loop._copy_some()  # without credit: one piece
-    monkeypatch.setattr(loop._caught_up, "wait_for", lambda *given: waits.append(given))
+    while not loop.sync._syncs:
+        loop.sync.steps += 1
+        loop.sync._sync_some()  # without credit: one piece
+    monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *given: waits.append(given))
     with loop.lock:
         loop.pause()
-    assert loop.fresh_at == loop.steps > 1 and waits
+    assert loop.sync.period_ended_at == loop.steps > 1 and waits
 
 
 def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,23 +250,23 @@ def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch
     loop = ExternalTrainer(model(weights), seed=1)
     loop.begin(0)
     loop.period = 1_000
-    loop.on_step()
+    loop.sync.on_step()
     weights.w += 1.0
-    loop.leave(is_sound=True)
-    monkeypatch.setattr(loop._caught_up, "wait_for", lambda *_: pytest.fail("it waits for the loop"))
+    loop.sync.leave(is_sound=True)
+    monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *_: pytest.fail("it waits for the loop"))
     with loop.lock:
         loop.pause()
-    assert np.all(loop.x[:700] == 1.0)
+    assert np.all(loop.replica.x[:700] == 1.0)
 
 
 def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
     clock, weights = [0.0], Weights(start=1.0)
-    monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: clock[0]))
-    loop = ExternalTrainer(model(weights), seed=1)
-    loop.may_step.set()
-    loop.is_alone = False
-    turn = loop._mirror.turn
+    monkeypatch.setattr(model_sync, "FIRST_SYNCS", 1)
+    loop = ExternalTrainer(model(weights), seed=1, clock=lambda: clock[0])
+    loop.sync.may_step.set()
+    loop.sync.is_alone = False
+    turn = loop.sync.mirror.sync_some
 
     def takes(seconds: float) -> Callable[..., bool]:
         def copy(has_time: Callable[[], bool]) -> bool:
@@ -276,16 +276,16 @@ def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.Monke
         return copy
 
     def copies(steps: int, seconds: float) -> int:
-        loop._mirror.turn = takes(seconds)  # type: ignore[method-assign]
-        before = loop._rounds
+        loop.sync.mirror.sync_some = takes(seconds)  # type: ignore[method-assign]
+        before = loop.sync._syncs
         for _ in range(steps):
             clock[0] += 0.01
-            loop.on_step()
-        return loop._rounds - before
+            loop.sync.on_step()
+        return loop.sync._syncs - before
 
     usual = copies(50, 0.0005)
     assert usual >= 20
-    assert copies(2, 1.0) >= 1, "the pause falls into a copy"
+    assert copies(3, 1.0) >= 1, "the pause falls into a copy"
     assert copies(50, 0.0005) > usual / 2
 
 
@@ -305,7 +305,7 @@ def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path, monkeypatch:
         closed.bind(("127.0.0.1", 0))
         refusing = f"127.0.0.1:{closed.getsockname()[1]}"
         with LoopMember(model(Weights(start=4.0)), options(tmp_path / "a", advertise=refusing), 10**6, "a") as first:
-            detour = Detour({refusing: f"127.0.0.1:{first._node._port}"}.__getitem__)
+            detour = Detour({refusing: f"127.0.0.1:{first.saved().port}"}.__getitem__)
             own = Weights()
             given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
             with LoopMember(model(own), given, 0, "b") as other:
@@ -483,12 +483,12 @@ def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket
         step(first, weights, 5.0)
     for _ in range(40):
         step(first, weights, 5.0)
-    made = first._loop.steps
+    made = first._trainer.steps
     first.__exit__(KeyboardInterrupt, None, None)
 
     again = Weights(start=-100.0)
     back = LoopMember(model(again), options(tmp_path / "a", early * with_ticket), 100_000, "numbers")
-    assert back.key == first.key and back._loop.steps <= made, "the same member"
+    assert back.key == first.key and back._trainer.steps <= made, "the same member"
     assert np.abs(again.w - 5.0).max() < 0.5, "with the swarm's model"
     newcomer = LoopMember(model(Weights()), options(tmp_path / "elsewhere" / "c", early), 0, "numbers")
     assert newcomer.members >= 2, "and its first ticket admits others again"
@@ -542,99 +542,87 @@ def wait_until(is_so: Callable[[], bool], within_s: float = 15.0) -> None:
 def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is time for a piece after each step. The whole model was copied anew for each piece of its momentum."""
     clock = itertools.count()
-    monkeypatch.setattr(external_trainer, "time", SimpleNamespace(monotonic=lambda: next(clock)))
-    loop = ExternalTrainer(replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1)
-    for _ in range(2 * 2 * 7):  # each piece of both is begun, and ended
-        loop._copy_some()
-    assert loop._rounds == 1
-
-
-def test_drift_is_corrected_while_the_same_members_pull_steadily() -> None:
-    """Without the one that pulled, a correction would push the model on and on."""
-    weights = Weights()
-    loop = ExternalTrainer(model(weights), seed=1)
-    loop.is_alone = False
-    update = Update(b"", np.arange(1, dtype=np.int32), np.ones((1, 256), np.int8), np.ones(1, np.float32), 1.0)
-
-    def step() -> float:
-        before = float(loop.x[0])
-        loop.count()
-        loop.refresh()
-        loop.advance()
-        return float(loop.x[0]) - before
-
-    for _ in range(30):
-        loop.policy.learn(update, np.zeros(1, np.bool_))
-        step()
-    moved = step()
-    assert moved > 0
-    assert weights.w[0] == loop.x[0]
-    loop.on_member_gone()
-    step(), step()
-    assert [step() for _ in range(3)] == [0, 0, 0]
-
-
-def pulled_loop(weights: Weights, **more: Any) -> ExternalTrainer:
-    """A loop whose updates have shown that data are non-IID."""
-    policy = PolicyConfig(drift=DriftConfig(enabled=True))
-    loop = ExternalTrainer(model(weights, **more), seed=1, policy=policy)
-    loop.is_alone = False
-    blocks = np.arange(loop.x.size // 256, dtype=np.int32)
-    update = Update(b"", blocks, np.ones((blocks.size, 256), np.int8), np.ones(blocks.size, np.float32), 1.0)
-    for _ in range(30):
-        loop.policy.learn(update, np.zeros(blocks.size, np.bool_))
-        loop.count()
-        loop.refresh()
-        loop.advance()
-    return loop
-
-
-@pytest.mark.parametrize(("shortens_steps", "share"), [(True, 0.5), (False, 1.0)])
-def test_peers_see_a_shortened_step_in_full_and_the_model_gets_the_rest(shortens_steps: bool, share: float) -> None:
-    weights = Weights(size=256)
-    loop = pulled_loop(weights, shortens_steps=shortens_steps, running_variances=[(slice(250, 253), slice(253, 256))])
-    assert loop.short_steps.share == share
-    before = weights.w.copy()
-    weights.w += np.float32(share)
-    loop.count(), loop.refresh(), loop.refresh()
-    assert loop.x - before == pytest.approx([1.0] * 250 + [share] * 6), "no learning rate shortens running statistics"
-    assert weights.w - before == pytest.approx(share)
-    loop.is_alone = True
-    loop.count(), loop.refresh(), loop.advance(), loop.refresh()
-    assert loop.short_steps.share == 1.0
-    assert weights.w == pytest.approx(loop.x)
-
-
-def test_a_change_that_is_no_step_is_not_lengthened() -> None:
-    """A checkpoint that is loaded would reach the peers twice as far away. Shared buffers make no steps either."""
-    weights, changes = Weights(size=256), []
-    loop = pulled_loop(
-        weights,
-        shortens_steps=True,
-        has_other_changes=lambda: bool(changes and changes.pop()),
-        shared_buffers=[slice(250, 256)],
+    monkeypatch.setattr(model_sync, "SMALL_MAX", 0)
+    loop = ExternalTrainer(
+        replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1, clock=lambda: next(clock)
     )
-    before = loop.x.copy()
-    weights.w += np.float32(1.0)
-    loop.refresh()
-    assert loop.x - before == pytest.approx([2.0] * 250 + [1.0] * 6)
-    before = loop.x.copy()
-    weights.w += np.float32(10.0)
-    changes.append(True)
-    loop.refresh()
-    assert loop.x - before == pytest.approx(10.0) and loop.short_steps.share == 1.0
+    for _ in range(2 * 2 * 7):  # each piece of both is begun, and ended
+        loop.sync._sync_some()
+    assert loop.sync._syncs == 1
 
 
-@pytest.mark.parametrize("copies", [ExternalTrainer._copy_some, ExternalTrainer.refresh])
-def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[ExternalTrainer], None]) -> None:
+def stepping_loop(weights: Weights, rule: Rule, **more: Any) -> ExternalTrainer:
+    """A loop with a peer, whose steps take 10 ms and whose syncs take no time."""
+    loops: list[ExternalTrainer] = []
+
+    def clock() -> float:
+        return 0.01 * (loops[0].steps + 1) if loops else 0.0
+
+    loops.append(ExternalTrainer(model(weights, **more), seed=1, policy=PolicyConfig(rule=rule), clock=clock))
+    loops[0].sync.is_alone = False
+    loops[0].begin(0)
+    return loops[0]
+
+
+@pytest.mark.parametrize(("small_max", "expected"), [(1 << 19, [1.0, 1.0]), (0, [5.0, 1.0])])
+def test_the_rules_step_reaches_a_small_model_at_once_and_a_large_one_with_the_next_sync(
+    small_max: int, expected: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It sees x with the user's steps in it, and each of them once."""
+
+    class Clipping(Rule):
+        def step(self, state: State, x: Any, steps: int) -> None:
+            counted.append(steps)
+            x.clip(max=1.0, out=x)
+
+    monkeypatch.setattr(model_sync, "SMALL_MAX", small_max)
+    weights, counted = Weights(), []
+    loop = stepping_loop(weights, Clipping())
+    weights.w += 5.0
+    loop.sync.count()
+    for value in expected:
+        loop.sync.on_step()
+        loop.poll()
+        assert (weights.w == value).all()
+    assert counted == [2, 1]
+
+
+def test_the_budget_is_generous_at_first_and_then_follows_the_heterogeneity() -> None:
+    """Shared buffers get no correction meanwhile."""
+    weights, budgets = Weights(size=256), []
+    loop = stepping_loop(weights, Rule(), shared_buffers=[slice(250, 256)])
+    for step in range(400):
+        budgets.append(loop.sync.budget)
+        if step > 250:
+            update = Update(b"", np.zeros(1, np.int32), np.ones((1, 256), np.int8), np.ones(1, np.float32), 1.0)
+            loop.policy.learn(update, np.zeros(1, np.bool_))
+        loop.sync.on_step()
+    assert [budgets[step] for step in (0, 100, 250, -1)] == pytest.approx([0.15, 0.15, 0.02, 0.15])
+    assert weights.w[:250].all() and not weights.w[250:].any()
+
+
+@pytest.mark.parametrize("method", ["step", "exchange"])
+def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str) -> None:
+    """From either thread, and also where the loop never asks whether the run is over."""
+    broken = type("Broken", (Rule,), {method: lambda *_: 1 / 0})()
+    with (
+        LoopMember(model(Weights()), options(tmp_path / "a"), 10**6, "a") as first,
+        pytest.raises((ZeroDivisionError, GossipError), match="division by zero"),
+        LoopMember(model(own := Weights()), options(tmp_path / "b", first.ticket, rule=broken), 0, "b") as other,
+    ):
+        wait_until(lambda: bool(step(other, own, 1.0)))
+
+
+@pytest.mark.parametrize("copies", [ModelSync._sync_some, ModelSync.sync_now])
+def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[ModelSync], None]) -> None:
     """Under Adam all move about equally far. Running statistics have no gradient, and must not starve for that."""
     weights, squares = Weights(size=4 * 256), Weights(size=4 * 256)
     loop = ExternalTrainer(model(weights, second_moments=squares), seed=1)
     weights.w += np.repeat(np.float32([1.2, 1.0, 1.1, 1.0]), 256)
     squares.w += np.repeat(np.float32([1e-4, 1.0, 1e-4, 0.0]), 256)
-    loop.count()
-    while not loop._rounds:
-        copies(loop)
+    loop.sync.count()
+    while not loop.sync._syncs:
+        copies(loop.sync)
     loop.advance()
     assert loop.replica.offer(1, 0.5, skip_in_flight=True).blocks.tolist() == [1, 3]
 
@@ -643,34 +631,25 @@ def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     """As when the others end the run between two of our steps. Taking their mean then ended in a KeyError."""
     weights = Weights(start=1.0)
     loop = ExternalTrainer(model(weights), seed=1)
-    loop.x[:] += 1.0
-    assert not loop._mirror.turn(lambda: False)
-    with loop.shows(np.zeros_like):
-        assert not weights.w.any()
-    loop.refresh()
+    loop.replica.x[:] += 1.0
+    assert not loop.sync.mirror.sync_some(lambda: False)
+    own = loop.sync.mirror.read()
+    loop.sync.mirror.write(np.zeros_like(own))
+    assert not weights.w.any()
+    loop.sync.mirror.write(own)
+    loop.sync.sync_now()
     assert (weights.w == 2.0).all(), "what exchanges have changed arrives once"
-    loop.take_mean()
+    loop.sync.sync_now(takes_x=True)
 
 
 def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
     def moved_by(peer: bytes, away: float) -> float:
-        theirs = loop.x + np.float32(away)
-        mixer, before = Mixer(theirs), loop.x.copy()
+        theirs = loop.replica.x + np.float32(away)
+        mixer, before = Mixer(theirs), loop.replica.x.copy()
         mixer.ranges[:] = loop.replica.mixer.ranges[:] = 2 * away
-        loop.replica.mixer.respond(loop.x, mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
-        return float(np.sqrt(np.mean((loop.x - before) ** 2)))
+        loop.replica.mixer.respond(loop.replica.x, mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
+        return float(np.sqrt(np.mean((loop.replica.x - before) ** 2)))
 
     loop = ExternalTrainer(model(Weights(start=1.0)), seed=1)
     assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
     assert moved_by(b"bad", 0.2) < 0.03
-
-
-@pytest.mark.parametrize(("progress", "factor"), [(0.5, 1.0), (0.9, 0.4), (1.0, 0.02)])
-def test_with_non_iid_data_the_learning_rate_falls_in_the_last_quarter(progress: float, factor: float) -> None:
-    loop = pulled_loop(Weights(size=256), shortens_steps=True)
-    loop.set_progress(progress - 0.01, 0.01)
-    loop.count(), loop.refresh()
-    assert loop.short_steps.annealing == pytest.approx(factor)
-    loop.is_alone = True
-    loop.count(), loop.refresh()
-    assert loop.short_steps.annealing == 1.0

@@ -14,35 +14,35 @@ from tests.loop.numbers import Weights
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("seed", range(8))
 def test_every_change_arrives_on_both_sides_once(seed: int, delay: int) -> None:
-    """Steps of the loop, exchanges and turns come in any order, also while a graphics card copies."""
+    """Steps of the loop, exchanges and syncs come in any order, also while a graphics card copies."""
     draw = random.Random(seed)
     weights = Weights(start=1.0, delay=delay)
     mirror, total = Mirror(weights, 768), 1.0
     for _ in range(200):
         change = draw.choice([-0.5, 0.25, 1.0])  # exact in float32
-        match draw.choice(["step", "exchange", "turn", "turn"]):
+        match draw.choice(["step", "exchange", "sync", "sync"]):
             case "step":
                 weights.w += change
                 total += change
             case "exchange":
                 mirror.copy[: weights.size] += change
                 total += change
-            case "turn":
-                mirror.turn(lambda: draw.random() < 0.5)
-    mirror.refresh()
+            case "sync":
+                mirror.sync_some(lambda: draw.random() < 0.5)
+    mirror.sync()
     assert np.all(weights.w == total), f"seed {seed}"
     assert np.all(mirror.copy[: weights.size] == total), f"seed {seed}"
     assert not mirror.copy[weights.size :].any()
 
 
-def test_a_turn_takes_only_the_time_it_has() -> None:
+def test_a_sync_takes_only_the_time_it_has() -> None:
     """One piece at least, so that a round ends however slow a piece is."""
     weights = Weights(piece=100)
     mirror = Mirror(weights, 768)
     weights.w += 1.0
-    assert not mirror.turn(lambda: False)
+    assert not mirror.sync_some(lambda: False)
     rounds = 1
-    while not mirror.turn(lambda: False):
+    while not mirror.sync_some(lambda: False):
         rounds += 1
     assert rounds > 6 and mirror.copy[:700].all()
 
@@ -50,11 +50,11 @@ def test_a_turn_takes_only_the_time_it_has() -> None:
 def test_given_numbers_replace_the_loops_own() -> None:
     weights = Weights(delay=2)
     mirror = Mirror(weights, 768)
-    mirror.turn()  # pieces are under way
+    mirror.sync_some()  # pieces are under way
     mirror.copy[:700] = 5.0
-    mirror.give()
+    mirror.overwrite()
     weights.w += 1.0
-    mirror.refresh()
+    mirror.sync()
     assert np.all(weights.w == 6.0) and np.all(mirror.copy[:700] == 6.0)
 
 
@@ -63,5 +63,5 @@ def test_invalid_numbers_are_noticed() -> None:
     mirror = Mirror(weights, 768)
     assert mirror.is_finite
     weights.w[650] = np.inf
-    mirror.refresh()
+    mirror.sync()
     assert not mirror.is_finite

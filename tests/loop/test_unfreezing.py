@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from gossip.loop import member as members
-from gossip.loop.external_trainer import UserModel
 from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.member import LoopMember
+from gossip.loop.model_sync import UserModel
 from gossip.loop.sketches import are_near, sketch
 from tests.loop.numbers import Weights, model, options
 
@@ -64,7 +64,7 @@ def test_members_find_each_other_again(tmp_path: Path, listen: str, who: tuple[i
 @pytest.mark.slow
 def test_a_member_that_does_not_follow_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As one of version 0.3.0 would not."""
-    monkeypatch.setattr(members, "OUT_OF_STEP_S", 0.5)
+    monkeypatch.setattr(members, "OTHER_LAYOUT_S", 0.5)
     network = Network()
     with (
         LoopMember(network.exchanged(), options(tmp_path / "a"), 10**7, "a") as first,

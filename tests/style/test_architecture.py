@@ -42,7 +42,7 @@ MAY_IMPORT = {
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training util",
-    "torch": "kernels loop mixing protocol rule",
+    "torch": "kernels live.node_folder loop mixing protocol rule",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
     "training ui util loop.external_trainer loop.model_sync",

@@ -18,7 +18,6 @@ import gossip.torch as swarms  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
 from gossip.torch import ranks, tensors  # noqa: E402
-from gossip.torch.optimizers import OtherChanges  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -156,18 +155,17 @@ def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
 
 
 def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None:
-    """A step of one that is not shortened would reach the peers lengthened."""
     model = pretrained().requires_grad_(True)
     both, rates = [adam(model[:4]), adam(model[4])], []
     with join(model, tmp_path / "a", optimizer=both) as swarm:
-        assert swarm._model.shortens_steps
-        swarm._loop.short_steps.share = 0.5
+        swarm._trainer.policy.controls = swarm._trainer.policy.controls._replace(rate=0.5)
+        assert swarm.step_share == 0.5
         for each in both:
             each.register_step_pre_hook(lambda own, *_: rates.append(own.param_groups[0]["lr"]))
         model(X).sum().backward()
         for each in both:
             each.step()
-        assert rates == [0.0015, 0.0015] and swarm._loop.steps == 1 and not swarm._loop.short_steps.is_suspended
+        assert rates == [0.0015, 0.0015] and swarm._trainer.steps == 1
         swarms.save(tmp_path / "run.pt", swarm)
     fresh = [adam(model[:4]), adam(model[4])]
     swarms.load(tmp_path / "run.pt", model, fresh)
@@ -177,23 +175,10 @@ def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None
 def test_an_exchange_leaves_a_waiting_backward_pass_valid() -> None:
     """In a GAN the generator's graph is made before the discriminator's step, and used after it."""
     model = pretrained().requires_grad_(True)
-    mirror, waiting = Mirror(user_model(model, adam(model)).numbers, 1536), model(X).sum()
+    mirror, waiting = Mirror(user_model(model, adam(model)).tensors, 1536), model(X).sum()
     mirror.copy[:] += 0.001
-    mirror.refresh()
+    mirror.sync()
     waiting.backward()
-
-
-def test_changes_outside_the_optimizers_steps_are_noticed() -> None:
-    model = pretrained()
-    optimizer, unknown = adam(model), adam(model)
-    changes = OtherChanges(model, [optimizer])
-    model(X).sum().backward()
-    for change in (lambda: model.load_state_dict(pretrained(2).state_dict())), unknown.step:
-        optimizer.step()
-        assert not changes.has_happened()
-        change()
-        optimizer.step()
-        assert changes.has_happened()
 
 
 def with_waves(seed: int) -> Any:

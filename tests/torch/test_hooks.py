@@ -453,7 +453,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path, monkeypatch: pytest.MonkeyP
     class Watch(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
             if callback.swarm is not None and not exchanged:
-                exchanged.append(callback.swarm._loop._model.numbers.size)
+                exchanged.append(callback.swarm._model.tensors.size)
                 thread.start()
 
     callback = hooks.trainer_callback(

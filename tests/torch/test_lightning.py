@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 lightning = pytest.importorskip("lightning")
 
+from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.hooks import lightning_callback  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
@@ -52,6 +53,15 @@ def fit(module: Any, *callbacks: Any, **more: Any) -> Any:
     )  # fmt: skip
     trainer.fit(module)
     return trainer
+
+
+def test_the_callback_takes_a_rule(tmp_path: Path) -> None:
+    class Still(Rule):
+        def controls(self, state: Any, progress: float) -> Any:
+            return super().controls(state, progress)._replace(rate=0.0)
+
+    fit(module := Module(), lightning_callback(listen=LISTEN, folder=tmp_path / "a", rule=Still()), max_steps=4)
+    assert torch.equal(module.head.weight, Module().head.weight)
 
 
 class Skips(Module):

@@ -31,17 +31,28 @@ def test_training_gives_what_evaluation_would(affine: bool, is_compiled: bool) -
     call = torch.compile(layer, backend="aot_eager") if is_compiled else layer
     assert abs(float(call(inputs).detach().mean())) < 1e-4
     plain = copy.deepcopy(layer)
-    Renormalisation(layer).switch(True)
+    Renormalisation(layer).set_strength(1.0)
     assert torch.allclose(call(inputs), plain.eval()(inputs), atol=1e-4)
     plain.train()(inputs)
     assert all(torch.allclose(each, plain.state_dict()[name]) for name, each in layer.state_dict().items())
+
+
+def test_any_strength_is_compiled_once() -> None:
+    layer, inputs, graphs = nn.BatchNorm1d(3, momentum=0.0), 1.5 * torch.randn(32, 3) + 2, []
+    full, plain = layer.eval()(inputs), layer.train()(inputs)
+    call = torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)
+    renormalisation = Renormalisation(layer)
+    for strength in (0.1, 0.35, 0.8, 1.0):
+        renormalisation.set_strength(strength)
+        assert torch.allclose(call(inputs), plain.lerp(full, strength), atol=1e-4)
+    assert len(graphs) == 1
 
 
 def test_copies_are_plain_and_it_is_announced_once(capsys: pytest.CaptureFixture[str]) -> None:
     model = nn.Sequential(nn.BatchNorm1d(2))
     renormalisation = Renormalisation(model)
     for is_on in (True, False, True):
-        renormalisation.switch(is_on)
+        renormalisation.set_strength(float(is_on))
         assert (type(model[0]) is nn.BatchNorm1d) != is_on
     assert type(copy.deepcopy(model)[0]) is type(pickle.loads(pickle.dumps(model))[0]) is nn.BatchNorm1d
     assert capsys.readouterr().err.count("renormalise=False") == 1
@@ -63,7 +74,7 @@ def test_the_kernels_gradients_are_those_of_pytorch() -> None:
     theirs = [*twin.parameters(), twin[1].running_mean, twin[1].running_var]
     for each, values in zip(theirs, ours, strict=True):
         each.data.copy_(torch.tensor(values).view_as(each))
-    Renormalisation(twin).switch(True)
+    Renormalisation(twin).set_strength(1.0)
     inputs = torch.tensor(images.reshape(20, -1) * model._scale + model._shift)
     expected = nn.functional.cross_entropy(twin(inputs), torch.tensor(labels.astype(np.int64)))
     expected.backward()

@@ -118,7 +118,7 @@ def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
         for _ in range(3):
             network(torch.ones(4, 2)).sum().backward()
             optimizer.second_step()
-        assert swarm._loop.steps == 3
+        assert swarm._trainer.steps == 3
 
 
 def test_norms_share_their_statistics() -> None:
@@ -130,7 +130,7 @@ def test_norms_share_their_statistics() -> None:
 def test_statistics_do_not_share_a_block_with_weights() -> None:
     """A block's numbers are rounded by the largest of them, and a variance may be a thousand times a bias."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
-    numbers = user_model(model, torch.optim.AdamW(model.parameters())).numbers
+    numbers = user_model(model, torch.optim.AdamW(model.parameters())).tensors
     assert [piece.start for piece in numbers.pieces] == [0, 256]
 
 
@@ -145,10 +145,10 @@ def test_where_running_variances_are() -> None:
 def test_an_old_change_leaves_a_running_variance_above_zero(dtype: Any) -> None:
     """With non-IID data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
-    mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).numbers, 512)
+    mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)
     mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
     model.running_var[0] = 0.25
-    mirror.refresh()
+    mirror.sync()
     assert model.running_var.tolist() == mirror.copy[258:260].tolist() == [0.125, 0.625]
     assert model.running_mean.tolist() == [-0.375, -0.375]
 
@@ -161,7 +161,7 @@ def test_small_tensors_share_a_piece() -> None:
     assert [piece.stop - piece.start for piece in numbers.pieces] == [204, 262_144, 37_856, 9]
     mirror = Mirror(numbers, 300_288)
     mirror.copy[: numbers.size] = torch.arange(numbers.size).numpy()
-    mirror.refresh()
+    mirror.sync()
     found = torch.cat([tensor.reshape(-1).float() for tensor in tensors])
     assert torch.equal(found[:300_204], torch.arange(300_204.0))
     assert torch.allclose(found[300_204:], torch.arange(300_204.0, numbers.size), rtol=0.01)
@@ -199,7 +199,7 @@ def test_small_changes_add_up_in_parameters_of_few_bits(dtype: Any) -> None:
     mirror = Mirror(Tensors(lambda: [parameter]), 1280)
     for _ in range(100):
         mirror.copy[:1200] += 0.0001
-        mirror.refresh()
+        mirror.sync()
     assert float(parameter.detach().float().mean()) == pytest.approx(1.01, abs=0.004)
     assert mirror.copy[:1200].mean() == pytest.approx(1.01, abs=1e-4)
 
@@ -215,7 +215,7 @@ def test_no_peer_makes_adams_steps_longer_than_their_bound() -> None:
         network(torch.randn(8, 2)).square().mean().backward()
         optimizer.step()
         mirror.copy[:] = 0.0
-        mirror.refresh()
+        mirror.sync()
     before = [each.detach().clone() for each in network.parameters()]
     optimizer.step()
     longest = max(
@@ -236,7 +236,7 @@ def test_tensors_travel_in_pieces_whatever_their_shape() -> None:
     flat = torch.cat([each.reshape(-1) for each in tensors])
     assert torch.equal(torch.from_numpy(mirror.copy[: numbers.size]), flat)
     mirror.copy[: numbers.size] += 1.0
-    mirror.refresh()
+    mirror.sync()
     assert torch.allclose(torch.cat([each.reshape(-1) for each in tensors]), flat + 1.0, atol=1e-6)
 
 
@@ -249,8 +249,8 @@ def test_from_a_card_and_back(tmp_path: Path) -> None:
         with torch.no_grad():
             parameter += 1.0
         mirror.copy[:900_000] += 1.0
-        mirror.turn()
-    mirror.refresh()
+        mirror.sync_some()
+    mirror.sync()
     assert torch.all(parameter == 400.0) and (mirror.copy[:900_000] == 400.0).all()
 
 
@@ -301,7 +301,7 @@ def test_a_saved_member_comes_back(tmp_path: Path) -> None:
     member = swarms.load(file, torch.compile(again, backend="eager"), its_optimizer)
     assert torch.equal(again[0].weight, model[0].weight)
     with swarms.join(again, its_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as back:
-        assert back.key == swarm.key and back._loop.steps == 20
+        assert back.key == swarm.key and back._trainer.steps == 20
     with pytest.raises(GossipError, match=r"no scheduler in it"):
         swarms.load(file, again, its_optimizer, scheduler=its_optimizer)
     for damaged in (b"no", b"junk", b""):
@@ -323,7 +323,7 @@ def test_workers_of_a_data_loader_do_no_harm(tmp_path: Path) -> None:
             for (x,) in loader:
                 model(x).sum().backward()
                 optimizer.step()
-        assert swarm._loop.steps == 32
+        assert swarm._trainer.steps == 32
 
 
 def test_ctrl_c_leaves_the_model_usable(tmp_path: Path) -> None:
@@ -457,7 +457,7 @@ def test_a_compiled_step_counts(tmp_path: Path) -> None:
         for _ in range(4):
             model(torch.rand(4, 2)).sum().backward()
             step()
-        assert swarm._loop.steps == 4
+        assert swarm._trainer.steps == 4
 
 
 def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **more: Any) -> Any:
@@ -500,7 +500,7 @@ def test_a_notebooks_cell_that_runs_again(tmp_path: Path) -> None:
     for again in model, model_of(2):  # the cell with the loop alone, and the one that makes the model too
         optimizer = torch.optim.AdamW(again.parameters())
         with join_with(again, optimizer, tmp_path / "a") as swarm:
-            assert swarm.key == key and swarm._loop.steps == 30, "the same member"
+            assert swarm.key == key and swarm._trainer.steps == 30, "the same member"
             assert (swarm.progress > 0) == (again is model), "a new model alone begins at the beginning"
             other = model_of(3)
             with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:

@@ -1,0 +1,168 @@
+"""A PyTorch loop runs the built-in trainer's update rule, or its user's. Skipped where PyTorch is not installed."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.codec import Float32  # noqa: E402
+from gossip.data.store import Dataset  # noqa: E402
+from gossip.errors import GossipError, SpecError  # noqa: E402
+from gossip.loop.external_trainer import ExternalTrainer  # noqa: E402
+from gossip.loop.member import loop_experiment  # noqa: E402
+from gossip.mixing.config import PolicyConfig  # noqa: E402
+from gossip.rule import Rule  # noqa: E402
+from gossip.sim.conditions import PRESETS  # noqa: E402
+from gossip.sim.simulation import Plan, Simulation  # noqa: E402
+from gossip.sim.user_loops import UserLoop, UserLoops  # noqa: E402
+from gossip.spec.experiment import from_table  # noqa: E402
+from gossip.torch import join  # noqa: E402
+from gossip.torch.parameters import user_model  # noqa: E402
+from gossip.torch.swarm import hook_steps  # noqa: E402
+from gossip.training.building import model_of  # noqa: E402
+from gossip.training.trainer import Trainer, learning_rate_at  # noqa: E402
+from gossip.ui.listener import SimulationListener  # noqa: E402
+from tests.torch.fork_server import ForkServer  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+nn = torch.nn
+
+STEPS, BATCH = 80, 32
+FIRST, SECOND = 18, 32  # units: the trained parameters fill whole blocks, so both trainers have the same vector
+POLICY = PolicyConfig(rule=Rule(codec=Float32()))  # a lattice would turn rounding errors into whole grid steps
+
+
+class Twins:
+    """One member twice: as the built-in trainer, and as a PyTorch loop that gets the same batches."""
+
+    def __init__(self, number: int, optimizer: str, rate: float, data: Dataset) -> None:
+        layers = [f"dense {FIRST}", "relu", "batchnorm", f"dense {SECOND}", "relu", "dense classes"]
+        train = {"optimizer": optimizer, "learning_rate": rate, "batch": BATCH, "weight_decay": 0.0, "warmup": 0.0}
+        spec = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}, "train": train})
+        shard = np.flatnonzero(data.train_labels % 2 == number)
+        self.built_in = Trainer(spec.train, 1, model_of(spec), data, shard, order_seed=number, policy=POLICY)
+        self.model = nn.Sequential(
+            nn.Linear(784, FIRST), nn.ReLU(), nn.BatchNorm1d(FIRST),
+            nn.Linear(FIRST, SECOND), nn.ReLU(), nn.Linear(SECOND, 10),
+        )  # fmt: skip
+        nn.utils.vector_to_parameters(torch.tensor(self.built_in.x), self.model.parameters())
+        kind = torch.optim.AdamW if optimizer == "adamw" else partial(torch.optim.SGD, momentum=spec.train.momentum)
+        self.optimizer, self._time = kind(self.model.parameters(), lr=rate, weight_decay=0.0), 0.0
+        self.loop = ExternalTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
+        hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
+        for trainer in self.built_in, self.loop:
+            trainer.begin(0)
+            trainer.set_progress(0.0, 1 / STEPS)
+
+    def step(self) -> None:
+        built_in: Any = self.built_in
+        self._time += 1.0
+        self.optimizer.param_groups[0]["lr"] = learning_rate_at(built_in.progress, built_in.learning_rate, 0.0)
+        built_in.advance()
+        images, labels = built_in.batches.last(BATCH)
+        inputs = torch.tensor(images.reshape(BATCH, -1) * built_in.model._scale + built_in.model._shift)
+        self.optimizer.zero_grad()
+        nn.functional.cross_entropy(self.model(inputs), torch.tensor(labels.astype(np.int64))).backward()
+        self.optimizer.step()
+        self.loop.poll()
+
+
+@pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.002), ("adamw", 0.0002)])
+def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
+    monkeypatch.setattr("gossip.loop.model_sync.SQUARES_EVERY", 1)
+    images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
+    labels = np.arange(200, dtype=np.uint16) % 10
+    members = [Twins(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
+    start, policy, rates, corrected = members[0].built_in.x.copy(), members[0].loop.policy, [], 0
+    for step in range(STEPS):
+        for member in members:
+            member.step()
+        for pair in [each.built_in.replica for each in members], [each.loop.replica for each in members]:
+            ours, theirs = pair[step % 2], pair[1 - step % 2]
+            ours.apply(step, theirs.respond(ours.offer(step, 0.25, skip_in_flight=True))[0])
+        for member in members:
+            member.loop.sync.sync_now()
+        rates.append(policy.rate_factor())
+        corrected += policy.controls.renormalisation > 0 and bool(np.any(policy.rule_state.correction))
+    for member in members:
+        found = nn.utils.parameters_to_vector(member.model.parameters()).detach().numpy()
+        expected = member.built_in.x[: found.size]
+        # The kernels round the strength of renormalisation to hundredths.
+        assert np.linalg.norm(found - expected) < 5e-3 * np.linalg.norm(expected - start[: found.size])
+    assert corrected > STEPS / 3
+    assert min(rates) < 1.0 and (max(rates) > 1.0) == (optimizer == "adamw")
+
+
+def test_a_seed_replays_a_simulation_of_loops(tmp_path: Path) -> None:
+    """Their data say 0 and 1, and the second member joins late. A loop's "accuracy" here is its mean output."""
+
+    def loop_of(number: int) -> UserLoop:
+        torch.manual_seed(1)
+        model, inputs = nn.Linear(32, 32), torch.rand(4, 32)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+
+        def step() -> None:
+            optimizer.zero_grad()
+            (model(inputs) - number).square().mean().backward()
+            optimizer.step()
+
+        hook = partial(hook_steps, model, optimizer)
+        return UserLoop(user_model(model, optimizer), hook, step, lambda: model(inputs).mean().item())
+
+    experiment = loop_experiment(loop_of(0).model, 300, "t")
+    plan = Plan(nodes=2, seed=1, conditions=PRESETS["lan"], step_s=0.05)
+    first, second = (
+        Simulation(
+            experiment, plan, run_dir=tmp_path / name, console=SimulationListener("t", None), loops=UserLoops(loop_of)
+        ).run()
+        for name in "ab"
+    )
+    assert first["digest"] == second["digest"]
+    assert [node["accuracy"] for node in first["nodes"]] == pytest.approx([0.5, 0.5], abs=0.15)
+
+
+def test_members_need_a_rule_of_the_same_name(tmp_path: Path) -> None:
+    def member(rule: Any, ticket: str = "") -> Any:
+        model, folder = nn.Linear(4, 4), tmp_path / f"{next(numbers)}"
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        return join(model, optimizer, ticket, steps=1000, listen="tcp://127.0.0.1:0", folder=folder, rule=rule)
+
+    numbers, mine = count(), Rule(name="mine")
+    for wrong in "mine", Rule:
+        with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
+            member(wrong)
+    with member(mine) as first:
+        with pytest.raises(GossipError, match=r"'gossip'.*swarm has rule 'mine'"):
+            member(None, first.ticket)
+        with member(mine, first.ticket) as second:
+            assert second.members == 2
+
+
+RANK = """
+import json, sys, torch, gossip.torch as gossip
+from gossip.errors import GossipError
+from gossip.rule import Rule
+torch.distributed.init_process_group("gloo", f"file://{sys.argv[1]}.store", rank=int(sys.argv[2]), world_size=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer, rule = torch.optim.SGD(model.parameters(), lr=0.1), type("Broken", (Rule,), {"step": lambda *_: 1 / 0})()
+try:
+    with gossip.join(model, optimizer, steps=1000, folder=sys.argv[1], listen="tcp://127.0.0.1:0", rule=rule):
+        for _ in range(100):
+            optimizer.step()
+except GossipError as error:
+    print(json.dumps([str(error)]), flush=True)
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_an_error_in_the_users_rule_reaches_all_ranks(forks: ForkServer, tmp_path: Path) -> None:
+    ranks = [forks.start(RANK, tmp_path, str(tmp_path / "a"), rank) for rank in "01"]
+    assert all("ZeroDivisionError" in rank.read_json()[0] for rank in ranks)
