@@ -209,7 +209,7 @@ class BackgroundNode:
 
     def _run(self) -> None:
         with contextlib.ExitStack() as stack:
-            stack.callback(lambda: self._lock and self._lock.release())
+            stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may take it
             live = self._start(stack)
             main = MainLoop(live, self._trainer, live.observe, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
