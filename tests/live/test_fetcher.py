@@ -124,6 +124,6 @@ def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
         return [*unrelated(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
 
     transport: Any = ScriptedTransport(answer)
-    no_links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
-    mean, models = MeanOfModels(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], no_links).fetch(5.0)
+    links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
+    mean, models = MeanOfModels(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], links).fetch(5.0)
     assert models == 2 and mean == pytest.approx(2.0, abs=0.05)
