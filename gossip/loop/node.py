@@ -8,22 +8,26 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
-from gossip.identity.owner import OwnerKey, load_owner_key
+from gossip.identity.owner import OwnerKey
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_folder import Past, keep_keys, router_options
+from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.external_trainer import ExternalTrainer, first_difference
+from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.mirror import Vector
-from gossip.loop.others_models import mean_with
+from gossip.loop.others_models import MeanOfModels
 from gossip.loop.records import member_records
+from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
@@ -34,13 +38,14 @@ from gossip.protocol.interface.messages import Status
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
+from gossip.rule import Rule
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-ANSWER_S = 5.0  # and for its answer to a question
+ANSWER_S = 5.0  # and for the result of a call on it
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
 TICKET_EVERY_S = 1.0  # until it names the present members again
@@ -51,13 +56,20 @@ class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # be this member again
-
-    def behind_router(self, meet: str | Sequence[str] | None, open_port: bool | None) -> LoopOptions:
-        """The same with these arguments of a Python call. Raises SpecError."""
-        return replace(self, **router_options(meet, open_port))
+    rule: Rule = field(default_factory=Rule)
 
 
 Wishes = LoopOptions  # its name up to version 0.3.0
+
+
+def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
+    """Where two models differ, in words; "" where they do not."""
+    for own, other in zip_longest(ours, theirs):
+        if own is None or other is None:
+            return f"only ours has {own}" if other is None else f"only the swarm's has {other}"
+        if own != other:
+            return f"ours has {own}, the swarm's {other}"
+    return ""
 
 
 class OtherModelError(SpecError):
@@ -72,7 +84,7 @@ class BackgroundNode:
     """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
-        self, loop: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
+        self, trainer: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
         """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
 
@@ -85,47 +97,53 @@ class BackgroundNode:
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.others: tuple[Status, ...] = ()  # of the other members that train
-        self.unfrozen = loop.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
+        self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
         self.ticket = ""
         self.folder: Path | None = None
         self.is_over = False  # the run is: its steps are done, or its owner has stopped it
         self.has_ended = threading.Event()
-        self._loop, self._experiment, self._options = loop, experiment, options
+        self._trainer, self._experiment, self._options = trainer, experiment, options
+        self._frozen = trainer.model.frozen
+        self._counted, self._counting = trainer.steps, threading.Condition()  # steps that are in `progress`
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
-        self._questions: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
         self._wake: Callable[[], None] = lambda: None
-        self._port = 0
         self._lock = lock
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
-        loop.is_over = lambda: self.is_over or self.has_ended.is_set()
+        trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
         self._thread.start()
 
     def stop(self, reason: str) -> None:
         """Leave the swarm in order, now."""
-        self._ask(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
+        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
         self._thread.join(CLOSE_S)
 
     def stop_to_restart(self) -> None:
         """End without telling the others: they would wait for minutes before they dial a member that has left."""
-        self._ask(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
+        self._call(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
-        """The model holds invalid numbers: leave, and give nobody any of them."""
-        self._ask(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
+        """The model is not finite: leave, and send nobody any of it."""
+        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
 
     def refresh(self, patience_s: float = ANSWER_S) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
-        self._ask(lambda engine: self._publish(engine.node), patience_s)
+        self._call(lambda engine: self._publish(engine.node), patience_s)
 
-    def tell(self, **fields: Any) -> None:
+    def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
-        self._ask(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+        self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+
+    def wait_until_counted(self, patience_s: float) -> None:
+        """Wait until `progress` includes this member's last step."""
+        with self._counting:
+            self._counting.wait_for(lambda: self._counted >= self._trainer.steps, patience_s)
 
     def recount(self) -> None:
         """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
@@ -135,17 +153,17 @@ class BackgroundNode:
             engine.handle(ev.Tick())
             self._publish(engine.node)
 
-        self._ask(count)
+        self._call(count)
 
     def mean_with(self, own: Vector, within_s: float) -> tuple[Vector, int]:
         """The mean of our own model and those of members that train now, and of how many models it is."""
 
-        def givers(engine: Engine) -> list[tuple[str, bytes]]:
-            members, frozen = engine.node.membership.members, self._loop.frozen
+        def peers(engine: Engine) -> list[tuple[str, bytes]]:
+            members, frozen = engine.node.membership.members, self._frozen
             known = self._others(engine.node, or_linked=True)
-            return [each for each in known if frozen.is_in_step_with(members[each[1]].status)]
+            return [each for each in known if frozen.has_layout_of(members[each[1]].status)]
 
-        endpoints = self._ask(givers) or []
+        endpoints = self._call(peers) or []
         if self._swarm is None or not endpoints:
             return own, 1
         spec_hash, keys, links = self._swarm
@@ -153,38 +171,26 @@ class BackgroundNode:
         # For members without a link. A key of its own, so that the node's links stay as they are.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return mean_with(own, transport, spec_hash, endpoints, within_s, links)
+            return MeanOfModels(own, transport, spec_hash, endpoints, links).fetch(within_s)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
-        return self._ask(lambda engine: member_records(engine.node)) or []
+        return self._call(lambda engine: member_records(engine.node)) or []
 
     def saved(self) -> SavedMember | None:
         """What this member needs to come back; None once it has left, or where its thread does not answer."""
-        notes, folder = self._ask(lambda engine: engine.notes()), self.folder
-        swarm = read_swarm_file(folder) if folder is not None else None
-        if notes is None or folder is None or swarm is None:
+        notes, folder = self._call(lambda engine: engine.notes()), self.folder
+        if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
-        owner = RunFolder(folder).owner_key
-        return SavedMember(
-            node_key=self._keys.secret.hex(),
-            owner_key=load_owner_key(owner).secret.hex() if owner.exists() else "",
-            swarm=swarm,
-            experiment=RunFolder(folder).experiment().canonical().decode(),
-            steps=self._loop.steps,
-            notes=notes,
-            policy=self._loop.policy.state(),
-            folder=str(folder.absolute()),
-            port=self._port,
-            unfrozen=f"{self._loop.frozen.unfrozen:x}",
-        )
+        member = member_in(folder, self._trainer.steps)
+        return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
-    def _ask(self, question: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
-        """The answer of the node's thread; None where it does not answer."""
+    def _call(self, call: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
+        """Call it on the node's thread. Returns the result; None where that does not come in time."""
         if self.has_ended.is_set():
             return None
         answer: Future[Any] = Future()
-        self._questions.put((question, answer))
+        self._calls.put((call, answer))
         self._wake()
         try:
             return answer.result(patience_s)
@@ -198,25 +204,25 @@ class BackgroundNode:
             self.failure = error
         finally:
             self.has_ended.set()
-            while not self._questions.empty():
-                self._questions.get()[1].set_exception(TimeoutError())
+            while not self._calls.empty():
+                self._calls.get()[1].set_exception(TimeoutError())
 
     def _run(self) -> None:
         with contextlib.ExitStack() as stack:
-            stack.callback(self._unlock)
+            stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may take it
             live = self._start(stack)
-            main = MainLoop(live, self._loop, live.observe, **self._resumed(live.ledger))
+            main = MainLoop(live, self._trainer, live.observe, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
-            engine.layout = self._loop.frozen.layout
-            engine.node.membership.set_status(**self._loop.frozen.told())
+            engine.layout = self._frozen.layout
+            engine.node.membership.set_status(**self._frozen.status_fields())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._loop.is_finite else "failed"
-            accuracy = self._loop.accuracy
+            outcome = "finished" if self.is_over else "left" if self._trainer.sync.mirror.is_finite else "failed"
+            accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
             if result.get("cut_off_from"):
@@ -224,10 +230,6 @@ class BackgroundNode:
                     "this member has ended cut off from the others, so its model is not the swarm's"
                 )
             live.folder.note(result=result)
-
-    def _unlock(self) -> None:
-        if self._lock is not None:
-            self._lock.release()
 
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
         """What the main loop does in each round for the user's thread."""
@@ -237,9 +239,9 @@ class BackgroundNode:
             self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
             self.ticket = self._ticket.text()
         self._publish(engine.node)
-        while not self._questions.empty():
-            question, answer = self._questions.get()
-            answer.set_result(question(engine))
+        while not self._calls.empty():
+            call, answer = self._calls.get()
+            answer.set_result(call(engine))
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
@@ -250,20 +252,21 @@ class BackgroundNode:
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
-        if self._loop.frozen.possible:
-            self.unfrozen |= self._loop.frozen.wanted([member.status for member in alive])
+        if self._frozen.possible:
+            self.unfrozen |= self._frozen.wanted([member.status for member in alive])
         if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
-            if {*self.members} - {*members}:
-                self._loop.on_member_gone()
             self.members = members
         if time.monotonic() >= self._ticket_at:
             self._ticket_at = time.monotonic() + TICKET_EVERY_S
             self._renew_ticket(node)
-        self._tell_if_cut_off(node.membership.cut_off_from)
-        self._loop.is_alone = not node.links.up
-        self._loop.on_counted(node.life.done.steps)
+        self._notify_if_cut_off(node.membership.cut_off_from)
+        self._trainer.sync.is_alone = not node.links.up
+        if node.life.done.steps != self._counted:
+            with self._counting:
+                self._counted = node.life.done.steps
+                self._counting.notify()
 
-    def _tell_if_cut_off(self, members: int) -> None:
+    def _notify_if_cut_off(self, members: int) -> None:
         if members and not self.cut_off_from:
             self._options.on_notice("no link to any other member: this one is cut off, and keeps trying to reach them")
         elif self.cut_off_from and not members:
@@ -293,21 +296,20 @@ class BackgroundNode:
         """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
         options, saved, invitation = self._options, self._options.past, self._invitation()
         past = None if saved is None else self._past_of(saved)
-        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past))
+        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past, self._trainer.replica.rule))
         transport = live.transport
         self._wake, self.key = transport.wake, transport.key
-        self._port = int(transport.endpoint.rpartition(":")[2] or 0)
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
         self._compare(live.entry.experiment)
-        self._loop.scales_rate = live.entry.experiment.train.scaling == "members"
+        self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
         self.folder = live.folder.path
         if self._lock is None:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
-        live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._loop.frozen.unfrozen:x}"})
+        live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._frozen.unfrozen:x}"})
         own = [(transport.address, transport.key)] if transport.address else []
         self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
