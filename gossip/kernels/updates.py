@@ -1,4 +1,4 @@
-"""Single passes over updates: the sums by which they are judged (mixing/trust.py), and the rule's correction.
+"""The sums by which a peer's update is judged (mixing/trust.py), in one pass over it.
 
 An update adds levels[n] * by[n] to block blocks[n]. blocks: int32[n]. levels: int8[n, BLOCK]. by: float32[n].
 """
@@ -59,14 +59,3 @@ def approach(mean, vector, scale, weight):
     scale, weight = np.float32(scale), np.float32(weight)
     for i in range(mean.size):
         mean[i] += weight * (scale * vector[i] - mean[i])
-
-
-@kernel
-def transfer(source, target, share):
-    """target += share * source; source -= share * source, in place. Both are float32[blocks, BLOCK]."""
-    share = np.float32(share)
-    for block in range(source.shape[0]):
-        for c in range(BLOCK):
-            part = share * source[block, c]
-            target[block, c] += part
-            source[block, c] -= part

@@ -28,7 +28,6 @@ from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.kernels.updates import transfer
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import Policy
@@ -36,6 +35,7 @@ from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update
+from gossip.rule import low_rank
 
 COUNTERS = (
     "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
@@ -64,7 +64,7 @@ class MixStatistics:
     relative_distance: float  # |peer - own| / |own| on mixed blocks; after an offer of ours, from the answer's levels
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
     taken: tuple[int, ...] = ()  # blocks that no peer could read: replaced by this peer's
-    is_followed: bool = True  # false where the responder's policy dropped some or all of the update
+    is_followed: bool = True  # false where our policy dropped some or all of the update
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +236,8 @@ class Mixer:
             if mixed.size < given.codes.size:
                 given = given.only(~applied.failed[~answer.failed])
             momentum_mixed = self._mix_momentum(momentum, mixed, given)
-        return self._record(applied, np.append(mixed, taken) if taken else mixed, momentum_mixed, taken)
+        statistics = self._record(applied, np.append(mixed, taken) if taken else mixed, momentum_mixed, taken)
+        return statistics if share == 1.0 else replace(statistics, is_followed=False)
 
     def _follow(self, x: np.ndarray, blocks: np.ndarray, applied: Applied, peer: bytes) -> tuple[Update, float]:
         """Drop the part of an update to x that the policy does not allow. Returns what stays, and its share."""
@@ -383,7 +384,7 @@ def warm_up() -> None:
     x, y = np.ones((2, BLOCK), np.float32)
     i, j = Mixer(x), Mixer(y)
     momentum = np.ones(BLOCK, np.float32)
-    transfer(*np.zeros((2, 1, BLOCK), np.float32), 0.5)
+    low_rank.warm_up()
     trust = Trust(TrustConfig())
     trust.on_gradient(x, 1.0)
     trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0))

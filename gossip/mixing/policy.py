@@ -54,11 +54,11 @@ class ExchangePolicy(Policy):
 
     def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = ()) -> None:
         """statistics: where x has running statistics."""
-        self.config, self._layout, self._rule = config, layout, config.rule
+        self.config, self.layout, self._rule = config, layout, config.rule
         self.trust = Trust(config.trust, statistics)
         self.rule_state = self._rule.init(layout)
         self.controls = self._rule.controls(self.rule_state, 0.0)  # of the next step
-        self._is_paused = False
+        self.steps, self._is_paused = 0, False
         self._importance: Vector | None = None  # float32[blocks], positive
 
     # -- For the mixer -------------------------------------------------------------------------------
@@ -81,14 +81,15 @@ class ExchangePolicy(Policy):
         blocks, change = update.blocks, update.change
         if np.count_nonzero(failed):
             blocks, change = blocks[~failed], change[~failed]
-        if not self._layout.is_all_trained:
-            change *= self._layout.trained(blocks)
+        if not self.layout.is_all_trained:
+            change *= self.layout.trained(blocks)
         self._rule.exchange(self.rule_state, blocks, change)
 
     # -- For the trainer -----------------------------------------------------------------------------
 
     def on_steps(self, x: Vector, steps: int, progress: float) -> None:
         """The optimizer has made so many more steps: the rule may change x, and renews `controls`."""
+        self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self.controls = self._rule.controls(self.rule_state, min(1.0, progress))
         self.range_kept = self.controls.range_kept

@@ -17,16 +17,19 @@ from numpy.typing import NDArray
 from gossip.codec.fragment import Fragment, fragment_count
 from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
 from gossip.codec.partial_state import PartialState
+from gossip.codec.projections import Tensor
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.mixer import Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.projecting import Projecting
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.rule import Layout
+from gossip.rule.low_rank import Projections
 
 Vector = NDArray[np.float32]
 
@@ -64,6 +67,7 @@ class Replica:
         seed: int,
         shares_momentum: bool,
         running_variances: Sequence[tuple[slice, slice]] = (),
+        tensors: Sequence[Tensor] = (),
         buffers: Sequence[slice] = (),
         config: PolicyConfig = DEFAULT_POLICY,
     ) -> None:
@@ -71,14 +75,18 @@ class Replica:
 
         seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it.
         running_variances: where x has the means and the variances of each batch normalisation. buffers: where it has
-        other values that no optimizer trains.
+        other values that no optimizer trains. tensors: its arrays; without them, only blocks are exchanged.
         """
         self.x, self.frozen, self.rule = x, frozen, config.rule
         statistics = [span for both in running_variances for span in both]
         untrained, exchanged = [*statistics, *buffers, *frozen.spans], frozen.exchanged // BLOCK
-        layout = Layout(x.size // BLOCK, untrained, exchanged=exchanged, is_adam=optimizer.has_second_moments)
+        tensors = [each for each in tensors if not any(span.start <= each.start < span.stop for span in frozen.spans)]
+        layout = Layout(
+            x.size // BLOCK, untrained, tensors=tensors, exchanged=exchanged, is_adam=optimizer.has_second_moments
+        )
         self.policy = ExchangePolicy(layout, config, statistics)
         self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
+        self.projecting = Projecting(x, optimizer.momentum if shares_momentum else None, self.mixer, self.policy, seed)
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
         self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
@@ -123,6 +131,11 @@ class Replica:
         """Momentum or second moments that exchanges may read and average; None if they may not."""
         return self._optimizer.momentum if self.shares_momentum else self._optimizer.second_moments
 
+    @property
+    def awaited(self) -> int:
+        """Offers whose answers are expected."""
+        return len(self._offered) - len(self._given_up)
+
     def offered(self, exchange_id: int) -> AnyOffered:
         """What that exchange offered. Raises InvariantError if it is not open."""
         if exchange_id not in self._offered:
@@ -146,12 +159,15 @@ class Replica:
             unmoved = is_awaited[offer.blocks]
         return self.mixer.respond(self.x, offer, self._shared_momentum if with_momentum else None, unmoved, peer)
 
-    def apply(self, exchange_id: int, answer: AnyAnswer, peer: bytes = b"?") -> MixStatistics:
+    def apply(
+        self, exchange_id: int, answer: AnyAnswer, peer: bytes = b"?", projections: Projections | None = None
+    ) -> MixStatistics:
         """Move x by our half of an exchange we began with `peer`. Raises InvariantError if that was done before."""
         offered, was_given_up = self.offered(exchange_id), exchange_id in self._given_up
         del self._offered[exchange_id]
         self._given_up.discard(exchange_id)
         done = self.mixer.apply(self.x, offered, answer, self._shared_momentum, peer=peer, was_given_up=was_given_up)
+        self.projecting.apply(exchange_id, projections, done, was_given_up)
         for block in done.taken:  # the peer's values replaced ours: the optimizer's state would drive them away again
             for array in self._optimizer.arrays.values():
                 array[block * BLOCK : (block + 1) * BLOCK] = 0.0
@@ -166,6 +182,7 @@ class Replica:
     def forget(self, exchange_id: int) -> None:
         """Close an exchange whose answer will never be applied."""
         self.give_up(exchange_id)
+        self.projecting.forget(exchange_id)
         self._offered.pop(exchange_id, None)
         self._given_up.discard(exchange_id)
 

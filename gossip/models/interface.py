@@ -101,6 +101,10 @@ class Deep(Protocol):
     """A model that may have hidden layers."""
 
     @property
+    def layout(self) -> Mapping[str, Slot]:
+        """All its arrays by name, in the order of the vector."""
+
+    @property
     def hidden_weights(self) -> Sequence[Slot]:
         """The weight matrices that learn, but for the output layer's, in the order of the vector."""
 
@@ -161,6 +165,11 @@ def knows_start(model: FlatModel) -> bool:
 def variances_of(model: FlatModel) -> Sequence[tuple[slice, slice]]:
     """Of each batch normalisation, where the vector has its running means, and their variances."""
     return model.running_variances if isinstance(model, Normalising) else ()
+
+
+def slots_of(model: FlatModel) -> Sequence[Slot]:
+    """The arrays in the vector; none for a model that does not say."""
+    return list(model.layout.values()) if isinstance(model, Deep) else ()
 
 
 def hidden_weights_of(model: FlatModel) -> Sequence[Slot]:

@@ -401,7 +401,12 @@ class Node:
             return self.exchanges.begin(peer, 1.0, 0.0, now, slots=slots, bits=self._last_bits())
         pace, pacing = self.pacing.decision, self.pacing
         with_momentum = pacing.sends_moments(self.life.done) and self._has_like_optimizer(peer)
-        return self.exchanges.begin(peer, pacing.share_with(peer), pacing.every_s, now, with_momentum, pace.slots)
+        share = pacing.share_with(peer)
+        projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
+        projects = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (share < 1.0 or projects_momentum)
+        return self.exchanges.begin(
+            peer, share, pacing.every_s, now, with_momentum, pace.slots, projections=(projects, projects_momentum)
+        )
 
     def _last_bits(self) -> int:
         """Per parameter in the final averaging. Non-IID data leave wide ranges, so a small model gets more."""

@@ -15,6 +15,8 @@ incomplete mixing carry noise from one window into the next.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 
@@ -50,6 +52,14 @@ class Disagreement:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
         self._current[blocks] += update[:, self._columns]
         self._mixed += blocks.size
+
+    @contextmanager
+    def watching(self, x: Floats) -> Iterator[None]:
+        """What happens to the flat vector x within this context counts as an update."""
+        sample = x.reshape(-1, BLOCK)[:, self._columns]
+        before = sample.copy()
+        yield
+        self._current += (sample - before) * self._trained
 
     def on_steps(self, x: Floats, steps: int) -> None:
         """x, float32[blocks, BLOCK], has made so many more steps."""

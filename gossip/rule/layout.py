@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.projections import Tensor
 from gossip.kernels.blocks import BLOCK
 
 Floats = NDArray[np.float32]
@@ -17,9 +18,19 @@ class Layout:
     """blocks: of 256 values each. exchanged: how many of them are not frozen. is_adam: Adam or AdamW trains them."""
 
     def __init__(
-        self, blocks: int, untrained: Sequence[slice] = (), *, exchanged: int | None = None, is_adam: bool = False
+        self,
+        blocks: int,
+        untrained: Sequence[slice] = (),
+        *,
+        tensors: Sequence[Tensor] = (),
+        exchanged: int | None = None,
+        is_adam: bool = False,
     ) -> None:
-        """untrained: where the flat vector has frozen parameters, running statistics or other buffers."""
+        """untrained: where the flat vector has frozen parameters, running statistics or other buffers.
+
+        tensors: all that are not frozen, in its order.
+        """
+        self.tensors = tensors
         self.blocks, self.exchanged, self.is_adam = blocks, exchanged or blocks, is_adam
         # Only a block at the edge of a span needs a mask of its own.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]

@@ -20,13 +20,9 @@ from dataclasses import dataclass
 from numbers import Real
 from typing import NamedTuple
 
-import numpy as np
-
 from gossip.codec.interface import Codec
 from gossip.codec.lattice import LATTICE
 from gossip.errors import SpecError
-from gossip.kernels.blocks import BLOCK
-from gossip.kernels.updates import transfer
 from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
 from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
@@ -38,7 +34,6 @@ class State:
 
     layout: Layout
     measured: Disagreement
-    correction: Floats | None = None  # c, float32[blocks, BLOCK]; None while h is 0
 
 
 class Controls(NamedTuple):
@@ -46,6 +41,7 @@ class Controls(NamedTuple):
 
     share: float  # of the model to offer per step, above 0; CPU time, delay and bandwidth may allow less
     heterogeneity: float = 0.0  # h, 0 to 1
+    rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
     second_moments: float = 0.0  # offers per step that carry Adam's second moments
@@ -71,12 +67,12 @@ class Rule:
 
     # The share of the model to offer per step. Bytes are in proportion to it.
     share_per_spread: float = 0.5
-    share_max: float = 0.11
+    share_max: float = 0.05
 
-    # Each update is repeated so many times (0: never), spread over so many periods. Members oscillate if the first
-    # number is not well below the second.
-    correction: float = 1.5
-    correction_periods: float = 3.0
+    rank: int = 3
+    rank_iid: float = 3
+    momentum_weight: float = 1.5
+    weight: float = 1.0
 
     # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
     # by up to this factor (1: not at all), as far as the period allows.
@@ -101,9 +97,6 @@ class Rule:
     def step(self, state: State, x: Floats, steps: int) -> None:
         """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK], changed in place."""
         state.measured.on_steps(x, steps)
-        if state.correction is not None:
-            per_step = 1 / (self.correction_periods * (state.measured.period + 1))
-            transfer(state.correction, x, 1 - (1 - per_step) ** steps)
 
     def offer(self, state: State, drift: Floats, importance: Floats | None) -> Floats:
         """Scores, float32[blocks] and not negative: the blocks with the highest ones are offered.
@@ -116,23 +109,22 @@ class Rule:
     def exchange(self, state: State, blocks: Blocks, update: Floats) -> None:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
         state.measured.on_update(blocks, update)
-        if not (gain := self.correction * self.heterogeneity(state)):
-            state.correction = None
-            return
-        if state.correction is None:
-            state.correction = np.zeros((state.layout.blocks, BLOCK), np.float32)
-        state.correction[blocks] += np.float32(gain) * update
+
+    def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
+        weight = self.weight / (2 + max(1, awaited))
+        return min(0.5, weight), min(0.5, self.momentum_weight * weight * 0.9**round_trip)
 
     def controls(self, state: State, progress: float) -> Controls:
         """What holds for the next step. progress: of the run, 0 to 1."""
         h, measured = self.heterogeneity(state), state.measured
-        for_noise = self.share_per_spread * measured.spread if measured.spread else self.share_max / 2
+        for_noise = self.share_per_spread * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
         if state.layout.is_adam:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
         return Controls(
             share=min(self.share_max, (1 - h) * for_noise + h * self.share_max),
             heterogeneity=h,
+            rank=math.ceil(self.rank_iid + h * (self.rank - self.rank_iid)),
             rate=(1 - h) + h * rate,
             renormalisation=h * self.renormalisation,
             second_moments=h * self.second_moments,
@@ -141,7 +133,6 @@ class Rule:
 
     def reset(self, state: State) -> None:
         """x was replaced, or updates were taken back: forget what belongs to the earlier x."""
-        state.correction = None
 
     def __post_init__(self) -> None:
         if not is_rule_name(self.name):
@@ -160,10 +151,9 @@ class Rule:
 
 
 _LIMITS: dict[str, tuple[float, float]] = {
-    **dict.fromkeys(("window_steps", "memory_windows", "correction_periods", "adam_rate", "adam_period"), (1, 10_000)),
+    **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period"), (1, 10_000)),
     **dict.fromkeys(("second_moments", "importance", "annealing", "renormalisation", "range_kept"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),
     "share_max": (0.0001, 1),
-    "correction": (0, 100),
 }

@@ -18,14 +18,16 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from gossip.codec.body import Encoded
+from gossip.codec.body import Encoded, malformed
 from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment
 from gossip.codec.interface import AnyAnswer, AnyOffer
+from gossip.codec.projections import BLOCKS_SHARE, attach, detach
 from gossip.codec.work import Work, encode_work
 from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
+from gossip.rule.low_rank import Projections
 from gossip.training.interface import AnyTrainer, Retaining, TrainerState
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
@@ -38,6 +40,7 @@ _ANSWERS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.WorkReady, ev.CheckpointSaved, ev.CheckpointFailed,
 )  # fmt: skip
+_Answered = tuple[AnyAnswer, MixStatistics, bytes]  # the last: its projections
 
 
 class Where(enum.Enum):
@@ -116,42 +119,65 @@ class EffectStages:
     # -- Exchanges -----------------------------------------------------------------------------------
 
     def _pick_blocks(self, effect: ev.PickBlocks) -> list[Stage]:
-        def pick(_: None) -> AnyOffer | None:
-            e = effect
-            return self._replica.offer(e.exchange_id, e.fraction, e.skip_in_flight, e.with_momentum, e.bits)
+        def pick(_: None) -> tuple[AnyOffer | None, bytes]:
+            e, replica, fraction = effect, self._replica, effect.fraction
+            if projects := e.with_projections and replica.policy.controls.rank and replica.policy.layout.tensors:
+                fraction = min(fraction, (self._room(e.bits, e.with_momentum) - 1) / replica.policy.layout.exchanged)
+            offer = replica.offer(e.exchange_id, fraction, e.skip_in_flight, e.with_momentum, e.bits)
+            if offer is None or not projects:
+                return offer, b""
+            others = replica.awaited - 1
+            return offer, replica.projecting.offer(e.exchange_id, offer.blocks.size, others, e.projects_momentum)
 
-        def encode(offer: AnyOffer | None) -> ev.OfferReady:
-            body = None if offer is None else self._body(self._coder.encode_offer(offer))
+        def encode(picked: tuple[AnyOffer | None, bytes]) -> ev.OfferReady:
+            offer, projections = picked
+            body = None if offer is None else self._body(self._coder.encode_offer(offer), projections)
             return ev.OfferReady(effect.exchange_id, body)
 
         return [Stage(Where.TRAINER, pick), Stage(Where.CODEC, encode)]
 
     def _respond(self, effect: ev.Respond) -> list[Stage]:
-        def mix(offer: AnyOffer) -> tuple[AnyAnswer, MixStatistics] | ev.PayloadUnreadable:
+        projecting = self._replica.projecting
+
+        def decode() -> tuple[AnyOffer, Projections | None]:
+            data, body = detach(effect.body)
+            offer = self._coder.decode_offer(body, self._replica.frozen.blocks)
+            if data and offer.blocks.size > self._room(getattr(offer, "bits", 0), offer.momentum is not None):
+                raise malformed(f"{offer.blocks.size} blocks with projections: the answer would not fit into a body")
+            return offer, projecting.low_rank.decode_offer(data) if data else None
+
+        def mix(decoded: tuple[AnyOffer, Projections | None]) -> _Answered | ev.PayloadUnreadable:
+            offer, theirs = decoded
+            ours = None if theirs is None else theirs.subspace.project(self._replica.x)
             try:
-                return self._replica.respond(offer, effect.crossing, effect.with_momentum, effect.peer)
+                answer, statistics = self._replica.respond(offer, effect.crossing, effect.with_momentum, effect.peer)
             except PeerError as error:  # a codec may need our values to read an offer
                 return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
+            if theirs is None or ours is None:
+                return answer, statistics, b""
+            return answer, statistics, projecting.answer(theirs, ours, statistics)
 
-        def encode(mixed: tuple[AnyAnswer, MixStatistics]) -> ev.AnswerReady:
-            answer, statistics = mixed
-            body = self._body(self._coder.encode_answer(answer))
+        def encode(mixed: _Answered) -> ev.AnswerReady:
+            answer, statistics, projections = mixed
+            body = self._body(self._coder.encode_answer(answer), projections)
             counts = statistics.blocks, statistics.failed, statistics.momentum_mixed
             averaged = (statistics.blocks - statistics.failed) * BLOCK if statistics.is_followed else 0
             share = min(1.0, averaged / self._replica.frozen.exchanged)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, statistics.relative_distance)
 
-        return [
-            self._decode(effect, lambda: self._coder.decode_offer(effect.body, self._replica.frozen.blocks)),
-            Stage(Where.TRAINER, mix),
-            Stage(Where.CODEC, encode),
-        ]
+        return [self._decode(effect, decode), Stage(Where.TRAINER, mix), Stage(Where.CODEC, encode)]
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
         exchange_id = effect.header.number
 
-        def mix(answer: AnyAnswer) -> ev.Mixed:
-            statistics = self._replica.apply(exchange_id, answer, effect.peer)
+        def decode() -> tuple[AnyAnswer, Projections | None]:
+            data, body = detach(effect.body)
+            answer = self._coder.decode_answer(body, self._replica.offered(exchange_id))
+            return answer, self._replica.projecting.decode_answer(exchange_id, data) if data else None
+
+        def mix(decoded: tuple[AnyAnswer, Projections | None]) -> ev.Mixed:
+            answer, projections = decoded
+            statistics = self._replica.apply(exchange_id, answer, effect.peer, projections)
             return ev.Mixed(
                 exchange_id,
                 statistics.blocks,
@@ -160,10 +186,11 @@ class EffectStages:
                 statistics.relative_distance,
             )
 
-        decode = self._decode(
-            effect, lambda: self._coder.decode_answer(effect.body, self._replica.offered(exchange_id))
-        )
-        return [decode, Stage(Where.TRAINER, mix)]
+        return [self._decode(effect, decode), Stage(Where.TRAINER, mix)]
+
+    def _room(self, bits: int, with_momentum: bool) -> int:
+        """Blocks that fit into a body beside projections."""
+        return int(BLOCKS_SHARE * self._coder.blocks_max(bits, with_momentum))
 
     # -- State ---------------------------------------------------------------------------------------
 
@@ -248,10 +275,12 @@ class EffectStages:
 
     # -- Helpers -----------------------------------------------------------------------------------------
 
-    def _body(self, encoded: Encoded) -> bytes:
+    def _body(self, encoded: Encoded, projections: bytes = b"") -> bytes:
         for part in encoded.parts:
             self._on_part(*part)
-        return encoded.body
+        if projections:
+            self._on_part("projections", len(projections), len(projections))
+        return attach(projections, encoded.body)
 
     @staticmethod
     def _on_trainer(work: Callable[[], None]) -> Stage:

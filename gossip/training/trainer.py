@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.projections import Tensor
 from gossip.codec.work import PARAMETERS_MAX, Work, shown_of
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunks import Inputs, are_bounded, dtype_of, samples_in
@@ -38,6 +39,7 @@ from gossip.models.interface import (
     hidden_weights_of,
     knows_start,
     segments_of,
+    slots_of,
     variances_of,
 )
 from gossip.protocol.exchanging.pacing import report_is_due
@@ -104,6 +106,7 @@ class Trainer:
             seed=order_seed,
             shares_momentum=spec.shared_momentum > 0.0,
             running_variances=variances_of(model),
+            tensors=[Tensor.of(slot.start, slot.shape) for slot in slots_of(model)],
             config=policy,
         )
         self.policy = self.replica.policy

@@ -19,7 +19,7 @@ import psutil
 from gossip.data.store import Dataset
 from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
 from gossip.deploy.planning.measured import BUSY, Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, share_wanted, pace_of, traffic_of
+from gossip.deploy.planning.pace import EVALUATION_SHARE, pace_of, share_wanted, traffic_of
 from gossip.deploy.planning.speedup import speedup_lines, speedups
 from gossip.errors import SpecError
 from gossip.models.model import Model

@@ -183,11 +183,12 @@ class Exchanges:
         with_momentum: bool = False,
         slots: int | None = None,
         bits: int | None = None,
+        projections: tuple[bool, bool] = (False, False),
     ) -> list[Effect]:
         """Offers `fraction` of the model to `peer` if a slot is free.
 
         every_s: time between two exchanges. slots: how many may be open; None for as many as begin in a round trip.
-        bits: per parameter; None for as many as usual.
+        bits: per parameter; None for as many as usual. projections: whether of the model, and of its momentum.
         """
         if slots is None:
             slots = OPEN_MAX if every_s <= 0 else min(OPEN_MAX, max(1, math.ceil(self.round_trip_s / every_s)))
@@ -203,7 +204,8 @@ class Exchanges:
         )
         patience_s = self._trips.get(peer, self._any_trip).patience_s()
         self._begun[exchange_id] = _Begun(peer, fraction, now, now + patience_s)
-        return [*self._evict(), PickBlocks(exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits)]
+        pick = PickBlocks(exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, *projections)
+        return [*self._evict(), pick]
 
     def slots_in_use(self, now: float) -> int:
         """Returns the slots in use. An exchange with a slow peer does not count, so it cannot block the others."""

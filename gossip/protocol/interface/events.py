@@ -321,6 +321,8 @@ class PickBlocks:
     skip_in_flight: bool  # leave out blocks whose answer is still awaited
     with_momentum: bool = False  # send the momentum of these blocks too, and ask for the peer's
     bits: int = 4  # per parameter
+    with_projections: bool = False  # add the low-rank part, if the rule has one
+    projects_momentum: bool = False  # that may include the momentum
 
 
 @dataclass(frozen=True, slots=True)

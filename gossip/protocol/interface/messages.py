@@ -84,6 +84,7 @@ class Feature(enum.IntEnum):
     IGNORES_UNKNOWN = 0  # fields and kinds of messages that it does not know
     LISTS_GREETINGS = 1  # it answers a GreetingsRequest
     INTRODUCES = 2  # it makes introductions, and follows them
+    PROJECTIONS = 3  # it reads them in front of an offer (codec/projections.py)
 
 
 FEATURES = sum(1 << feature for feature in Feature)  # those of this version

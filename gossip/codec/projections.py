@@ -1,0 +1,121 @@
+"""Encodes the projections that an offer or an answer may carry in front of its blocks (rule/low_rank.py).
+
+    body      MARK, the projections' length as uint32, the projections, the codec's own body
+    offer     HEADER, directions in 4 bits, projections of x in float32, those of the momentum in 8 bits
+    answer    the update of x in 8 bits, that of the momentum in 8 bits
+
+Momentum is optional. Values in 8 bits follow a float32 scale for each direction. Directions have no scale: both sides
+normalise them. Every length follows from the header and the receiver's own model.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.codec.body import malformed
+from gossip.codec.interface import Vector
+from gossip.kernels import low_rank as kernels
+from gossip.kernels.blocks import MAGNITUDE_MAX
+
+MARK = b"\xff\xff\xff\xff"  # no codec's body begins with it: it would announce a part of 2 GiB
+HEADER = struct.Struct("<IHBee")  # first tensor, tensors, rank, and the mixing weights of x and of the momentum
+BYTES_MAX, RANK_MAX = 1 << 17, 16
+PARAMETERS_MAX = 1 << 22  # in the tensors of one offer: projecting them takes some 10 ms
+BLOCKS_SHARE = 0.75  # of the blocks that fit into a body, so many leave room for BYTES_MAX
+
+
+class Tensor(NamedTuple):
+    """A part of the flat vector as a matrix in C order, with a row for each output. A vector has one column."""
+
+    start: int
+    rows: int
+    columns: int
+
+    @classmethod
+    def of(cls, start: int, shape: Sequence[int]) -> Tensor:
+        """Of an array with any number of axes."""
+        return cls(start, math.prod(shape[:1]), math.prod(shape[1:]))
+
+    def offer_bytes(self, rank: int) -> int:
+        """At most, in an offer or in its answer."""
+        return min(rank, self.rows, self.columns) * (self.columns // 2 + 5 * self.rows + 9)
+
+
+class Group:
+    """Consecutive tensors that one exchange projects. span: of the flat vector. shapes: for kernels, within `span`."""
+
+    def __init__(self, tensors: Sequence[Tensor], first: int, count: int, rank: int) -> None:
+        """Raises PeerError for tensors that the model lacks, or that are beyond the limits."""
+        chosen = tensors[first : first + count]
+        if not (0 < count == len(chosen) and 0 < rank <= RANK_MAX):
+            raise malformed(f"projections of rank {rank} for {count} tensors from {first} on, of {len(tensors)}")
+        sizes = [each.rows * each.columns for each in chosen]
+        if sum(sizes) > PARAMETERS_MAX or sum(each.offer_bytes(rank) for each in chosen) > BYTES_MAX:
+            raise malformed(f"projections of rank {rank} for {sum(sizes)} parameters are too large")
+        self.key, self.span = (first, count, rank), slice(chosen[0].start, chosen[-1].start + sizes[-1])
+        self.shapes = np.array([(at - self.span.start, *sides, min(rank, *sides)) for at, *sides in chosen], np.int64)
+        self._rows, self._columns = (np.repeat(self.shapes[:, side], self.shapes[:, 3]) for side in (1, 2))
+        self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # values
+        self.direction_bytes, self.rounded_bytes = (self.directions + 1) // 2, 4 * self._rows.size + self.projections
+
+    def encode_directions(self, directions: Vector) -> bytes:
+        nibbles = np.zeros(2 * self.direction_bytes, np.uint8)
+        nibbles[: self.directions] = _levels(directions, self._columns, 7)[1] + 8
+        return (nibbles[::2] | nibbles[1::2] << 4).tobytes()
+
+    def decode_directions(self, data: bytes) -> Vector:
+        """They are orthonormal or 0, whatever the bytes."""
+        packed, values = np.frombuffer(data, np.uint8), np.empty(2 * len(data), np.float32)
+        values[::2], values[1::2] = packed & 15, packed >> 4
+        directions = values[: self.directions] - np.float32(8)
+        kernels.orthonormalise(self.shapes, directions)
+        return directions
+
+    def encode_rounded(self, projections: Vector) -> bytes:
+        scales, levels = _levels(projections, self._rows, 127)
+        return scales.astype("<f4").tobytes() + levels.tobytes()
+
+    def decode_rounded(self, data: bytes) -> Vector:
+        """Raises PeerError."""
+        if len(data) != self.rounded_bytes:
+            raise malformed(f"projections: {len(data)} bytes, expected {self.rounded_bytes}")
+        edge = 4 * self._rows.size
+        return decode_floats(data[:edge]).repeat(self._rows) * np.frombuffer(data[edge:], np.int8)
+
+
+def is_bounded(values: Vector) -> bool:
+    """Whether they may be sent."""
+    return bool(np.abs(values).max() <= MAGNITUDE_MAX)
+
+
+def decode_floats(data: bytes) -> Vector:
+    """Raises PeerError."""
+    values = np.frombuffer(data, "<f4")
+    if not is_bounded(values):
+        raise malformed(f"projections: a number is not finite, or above {MAGNITUDE_MAX:g}")
+    return values
+
+
+def attach(projections: bytes, body: bytes) -> bytes:
+    """A codec's body with these projections, which may be empty."""
+    return b"".join((MARK, len(projections).to_bytes(4, "little"), projections, body)) if projections else body
+
+
+def detach(body: bytes) -> tuple[bytes, bytes]:
+    """The inverse of `attach`. A wrong length leaves two parts that their decoders refuse."""
+    if body[:4] != MARK:
+        return b"", body
+    end = 8 + int.from_bytes(body[4:8], "little")
+    return bytes(body[8:end]), body[end:]
+
+
+def _levels(values: Vector, lengths: NDArray[np.int64], most: int) -> tuple[Vector, NDArray[np.int8]]:
+    """For each run of these lengths a scale, and the values in multiples of it, from -most to most."""
+    scales = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths) / most + np.float32(1e-30)
+    return scales, np.rint(values / scales.repeat(lengths)).astype(np.int8)

@@ -1,0 +1,173 @@
+"""Averages every tensor along the few directions in which members drift apart fastest.
+
+A layer's gradient is a sum of outer products with its inputs, and most of what differs between members lies in a few
+input directions. Models drift along these within a few steps, long before a block's turn comes. So an offer also
+carries projections on them, as in PowerGossip (Vogels et al. 2020, arXiv 2008.01425). For a matrix X with momentum M:
+
+    offer     Q = orthonormalise(Q A^T A), with A = M, or without momentum X - X at the last exchange of its blocks
+              send Q, P = Q X^T and N = Q M^T
+    answer    D = w (P - Q X^T), less what the exchange of blocks has done;    X += D^T Q
+              E = w_m (N - Q M^T);                                             M += E^T Q;    send D and E
+    apply     X -= D^T Q;    M -= E^T Q
+
+A vector is a matrix with one column, so it is averaged whole. The only state is Q: nothing per parameter or per peer.
+A peer can do no more harm here than the caller's bound on |D| allows, and cannot make M longer than it has been.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip.codec.body import malformed
+from gossip.codec.projections import BYTES_MAX, HEADER, PARAMETERS_MAX, Group, Tensor, decode_floats, is_bounded
+from gossip.kernels import low_rank as kernels
+from gossip.rule.layout import Floats
+
+ROUNDING = 1.05  # an update that is cut to its bound may be this much longer in 8 bits
+
+
+class Subspace(NamedTuple):
+    """The directions of one exchange, as both sides decode them."""
+
+    group: Group
+    directions: Floats
+
+    def project(self, vector: Floats) -> Floats:
+        found = np.empty(self.group.projections, np.float32)
+        kernels.project(self.group.shapes, vector[self.group.span], self.directions, found)
+        return found
+
+    def add(self, vector: Floats, projections: Floats) -> None:
+        kernels.add_product(self.group.shapes, vector[self.group.span], self.directions, projections)
+
+
+class Projections(NamedTuple):
+    """A decoded offer, with P, N, w and w_m; or an answer, with D and E."""
+
+    subspace: Subspace
+    of_x: Floats
+    of_momentum: Floats | None
+    weights: tuple[float, float] = (0.0, 0.0)
+
+
+class LowRank:
+    """One member's side. x, momentum: flat float32 vectors. The two decoders may be called on any thread."""
+
+    def __init__(self, tensors: Sequence[Tensor], seed: int) -> None:
+        """tensors: in the order of the vector, without frozen ones; the same for all members."""
+        self._tensors, self._draw = tensors, np.random.default_rng(seed)
+        self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
+        self._directions: dict[int, Floats] = {}  # Q, by tensor
+        self._next = 0  # tensor: where one offer cannot hold all, they take turns
+        self._longest = 0.0  # the largest squared length that the momentum has had
+
+    def offer(
+        self, x: Floats, movement: Floats, momentum: Floats | None, group: Group, weights: tuple[float, float]
+    ) -> tuple[bytes, Subspace]:
+        """The offer, empty if x is not finite, and what `decode_answer` needs. movement: A, in `group.span`."""
+        first, sizes = group.key[0], (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
+        known = [self._directions_of(number, size) for number, size in enumerate(sizes, first)]
+        directions = kernels.power_step(group.shapes, movement, np.concatenate(known))
+        kernels.orthonormalise(group.shapes, directions)
+        # Without noise, the directions of a tensor that did not move would be 0 for good.
+        directions += np.float32(1e-3) * (self._draw.random(directions.size, np.float32) - np.float32(0.5))
+        at = 0
+        for each in known:
+            each[:], at = directions[at : at + each.size], at + each.size
+        packed = group.encode_directions(directions)
+        subspace = Subspace(group, group.decode_directions(packed))
+        of_x, *others = found = [subspace.project(each) for each in (x, momentum) if each is not None]
+        if not all(map(is_bounded, found)):
+            return b"", subspace
+        parts = HEADER.pack(*group.key, *weights), packed, of_x.astype("<f4").tobytes()
+        return b"".join((*parts, *map(group.encode_rounded, others))), subspace
+
+    def answer(self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, bound: float) -> bytes:
+        """Move x and momentum. before: the projections of x before its blocks were exchanged. bound: on |D|."""
+        subspace, group = offer.subspace, offer.subspace.group
+        # The blocks have moved us by (now - before), and will move the peer back by as much.
+        update = np.float32(offer.weights[0]) * (offer.of_x + before - 2 * subspace.project(x))
+        if not is_bounded(update):
+            return b""
+        answer = group.encode_rounded(_cut(update, bound))
+        subspace.add(x, group.decode_rounded(answer))
+        if momentum is None or offer.of_momentum is None:
+            return answer
+        own = subspace.project(momentum)
+        if not is_bounded(update := np.float32(offer.weights[1]) * (offer.of_momentum - own)):
+            return answer
+        rounded = group.encode_rounded(self._within_longest(momentum, own, update))
+        subspace.add(momentum, group.decode_rounded(rounded))
+        return answer + rounded
+
+    def apply(self, x: Floats, momentum: Floats | None, answer: Projections, bound: float) -> None:
+        """Move x and momentum by the opposite of what the peer has. bound: on |D|, as the peer had it."""
+        subspace = answer.subspace
+        subspace.add(x, -_cut(answer.of_x, ROUNDING * bound))
+        if momentum is not None and answer.of_momentum is not None:
+            own = subspace.project(momentum)
+            subspace.add(momentum, self._within_longest(momentum, own, -answer.of_momentum))
+
+    def next_group(self, rank: int, budget: int) -> Group | None:
+        """The next tensors that fit into so many bytes; None if the next one does not, which then loses its turn."""
+        first, count, room, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
+        for tensor in self._tensors[first:]:
+            room, parameters = room - tensor.offer_bytes(rank), parameters - tensor.rows * tensor.columns
+            if min(room, parameters) < 0:
+                break
+            count += 1
+        self._next = (first + max(1, count)) % max(1, len(self._tensors))
+        return self._group(first, count, rank) if count else None
+
+    def decode_offer(self, data: bytes) -> Projections:
+        """Raises PeerError."""
+        if len(data) < HEADER.size:
+            raise malformed(f"projections: {len(data)} bytes, expected a header of {HEADER.size}")
+        first, count, rank, weight, momentum_weight = HEADER.unpack_from(data)
+        if not (0 <= weight <= 0.5 and 0 <= momentum_weight <= 0.5):
+            raise malformed(f"projections: mixing weights of {weight} and {momentum_weight}, expected 0 to 0.5")
+        group = self._group(first, count, rank)
+        middle = HEADER.size + group.direction_bytes
+        if len(data) < (end := middle + 4 * group.projections):
+            raise malformed(f"projections: {len(data)} bytes, expected at least {end}")
+        subspace = Subspace(group, group.decode_directions(data[HEADER.size : middle]))
+        of_momentum = group.decode_rounded(data[end:]) if len(data) > end else None
+        return Projections(subspace, decode_floats(data[middle:end]), of_momentum, (weight, momentum_weight))
+
+    @staticmethod
+    def decode_answer(data: bytes, subspace: Subspace) -> Projections:
+        """subspace: of our offer. Raises PeerError."""
+        decode, edge = subspace.group.decode_rounded, subspace.group.rounded_bytes
+        return Projections(subspace, decode(data[:edge]), decode(data[edge:]) if len(data) > edge else None)
+
+    def _directions_of(self, tensor: int, size: int) -> Floats:
+        if len(self._directions.get(tensor, ())) != size:
+            self._directions[tensor] = self._draw.standard_normal(size, np.float32)
+        return self._directions[tensor]
+
+    def _within_longest(self, momentum: Floats, own: Floats, update: Floats) -> Floats:
+        """As much of an update as leaves the momentum no longer than it has ever been. own: its projections."""
+        squares = float(np.einsum("i,i", momentum, momentum))
+        self._longest = max(self._longest, squares)
+        # The largest t with squares + 2 t b + t^2 a <= longest.
+        a, b = float(update @ update), float(update @ own)
+        share = (math.sqrt(b * b + a * (self._longest - squares)) - b) / a if a > 0.0 else 0.0
+        return update * np.float32(min(1.0, share))
+
+
+def _cut(update: Floats, bound: float) -> Floats:
+    length = math.sqrt(update @ update)
+    return update if length <= bound else update * np.float32(bound / length)
+
+
+def warm_up() -> None:
+    """Compile the kernels, or load them from the cache."""
+    x, member = np.ones(1, np.float32), LowRank([Tensor(0, 1, 1)], 0)
+    group = member.next_group(1, BYTES_MAX)
+    assert group is not None
+    member.offer(x, x, None, group, (0.0, 0.0))[1].add(x, x)
