@@ -4,8 +4,9 @@
     offer     HEADER, directions in 4 bits, projections of x in float32, those of the momentum in 8 bits
     answer    the update of x in 8 bits, that of the momentum in 8 bits
 
-Momentum is optional. Values in 8 bits follow a float32 scale for each direction. Directions have no scale: both sides
-normalise them. Every length follows from the header and the receiver's own model.
+Momentum is optional, and factors of Adam's second moments may take its place (rule/factored_moments.py). Values in 8
+bits follow a float32 scale for each direction. Directions have no scale: both sides normalise them.
+Every length follows from the header and the receiver's own model.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from gossip.kernels import low_rank as kernels
 from gossip.kernels.blocks import MAGNITUDE_MAX
 
 MARK = b"\xff\xff\xff\xff"  # no codec's body begins with it: it would announce a part of 2 GiB
-HEADER = struct.Struct("<IHBee")  # first tensor, tensors, rank, and the mixing weights of x and of the momentum
+# The first tensor, how many, the rank, the mixing weights of x and of the momentum, and whether factors follow.
+HEADER = struct.Struct("<IHBee?")
 BYTES_MAX, RANK_MAX = 1 << 17, 16
 PARAMETERS_MAX = 1 << 22  # in the tensors of one offer: projecting them takes some 10 ms
 BLOCKS_SHARE = 0.75  # of the blocks that fit into a body, so many leave room for BYTES_MAX
@@ -44,7 +46,7 @@ class Tensor(NamedTuple):
 
     def offer_bytes(self, rank: int) -> int:
         """At most, in an offer or in its answer."""
-        return min(rank, self.rows, self.columns) * (self.columns // 2 + 5 * self.rows + 9)
+        return min(rank, self.rows, self.columns) * (self.columns // 2 + 5 * self.rows + 9) + self.columns
 
 
 class Group:
@@ -63,6 +65,7 @@ class Group:
         self._rows, self._columns = (np.repeat(self.shapes[:, side], self.shapes[:, 3]) for side in (1, 2))
         self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # values
         self.direction_bytes, self.rounded_bytes = (self.directions + 1) // 2, 4 * self._rows.size + self.projections
+        self.factor_bytes = int(self.shapes[:, 1:3].sum())
 
     def encode_directions(self, directions: Vector) -> bytes:
         nibbles = np.zeros(2 * self.direction_bytes, np.uint8)
@@ -117,5 +120,5 @@ def detach(body: bytes) -> tuple[bytes, bytes]:
 
 def _levels(values: Vector, lengths: NDArray[np.int64], most: int) -> tuple[Vector, NDArray[np.int8]]:
     """For each run of these lengths a scale, and the values in multiples of it, from -most to most."""
-    scales = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths) / most + np.float32(1e-30)
+    scales = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths) / np.float32(most) + np.float32(1e-30)
     return scales, np.rint(values / scales.repeat(lengths)).astype(np.int8)

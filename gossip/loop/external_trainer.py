@@ -86,9 +86,6 @@ class ExternalTrainer:
         if sync.period_ended_at == self._reported_period and not (is_due and sync.steps > self._reported_steps):
             return None
         self._reported_period = sync.period_ended_at
-        if sync.has_new_squares and sync.squares is not None:
-            sync.has_new_squares = False
-            self.policy.on_second_moments(sync.squares.copy)  # without the lock: a mix of two syncs does as well
         return self._report()
 
     def pause(self) -> ev.StepsDone:

@@ -1,7 +1,7 @@
 """The user's thread: counts its steps, syncs its model with x (mirror.py), and applies the update rule to x.
 
 It never waits for exchanges. Syncs have a budget, a share of the loop's time. They come when the node's pace asks for
-one, and in between as far as the budget allows, so that updates and corrections reach the model sooner.
+one, and in between as far as the budget allows, so that updates reach the model sooner.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
@@ -32,7 +33,7 @@ SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # of the loop's time, at a heterogeneit
 FIRST_SYNCS = 100
 STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
 # Values of a model that is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
-# step, and its correction arrives with the next sync.
+# step, and what it changes arrives with the next sync.
 SMALL_MAX = 1 << 19
 # A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
 # half a second, which would otherwise end exchanges for many seconds.
@@ -48,6 +49,7 @@ class UserModel:
 
     names: tuple[str, ...]  # of its tensors, with shapes, such as "conv.weight 32x3x3x3"; the same for all members
     tensors: FlatTensors  # the trained parameters first, then buffers
+    shapes: Sequence[Tensor] = ()  # of these tensors, for low-rank averaging
     momentum: FlatTensors | None = None  # of the trained parameters, if it may be averaged
     momentum_coefficient: float = 0.0
     second_moments: FlatTensors | None = None  # Adam's; they keep the lower bound of mixing/second_moments.py
@@ -90,6 +92,7 @@ class ModelSync:
             seed=seed,
             shares_momentum=model.momentum is not None,
             running_variances=model.running_variances,
+            tensors=model.shapes,
             buffers=model.shared_buffers,
             config=policy,
         )
@@ -109,7 +112,6 @@ class ModelSync:
         self.news = threading.Event()  # wakes the trainer's thread
         self.steps = self.period_ended_at = steps  # made so far; at the sync that ended the last period
         self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
-        self.has_new_squares = False
 
         self._clock = clock
         self._stepped_at_s = self._synced_at_s = clock()
@@ -230,7 +232,7 @@ class ModelSync:
             self._begun_at, with_squares = self.steps, self._syncs % SQUARES_EVERY == 0
             self._pending = [each for each in self._mirrors if each is not self.squares or with_squares]
         while self._pending and self._pending[-1].sync_some(lambda: self._clock() < deadline):
-            self.has_new_squares |= self._pending.pop() is self.squares
+            self._pending.pop()
         if not self._pending:
             self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)
         took_s = min(self._clock() - began, OUTLIER_RATIO * self._cost_s or math.inf)
@@ -246,7 +248,7 @@ class ModelSync:
             return
         for mirror in self._mirrors:
             mirror.sync()
-        self.has_new_squares, self._begun_at, self._pending, self._is_awaited = True, self.steps, [], False
+        self._begun_at, self._pending, self._is_awaited = self.steps, [], False
         self._last_sync.notify()
         self._on_synced(ends_period=True, with_rule=with_rule)
 
@@ -256,7 +258,7 @@ class ModelSync:
         self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self._clock()
         if self.is_small and with_rule:
             self.apply_rule()
-            # The correction goes to the model at once, unless this sync took several steps: a GPU would be waited for.
+            # A rule's change goes to the model at once, unless this sync took several steps: a GPU would be waited for.
             if self._begun_at == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
                 self.mirror.sync()
         if ends_period:

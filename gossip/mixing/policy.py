@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
-from gossip.mixing.second_moments import importance
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
 from gossip.protocol.interface.events import NON_IID_FROM
@@ -59,14 +58,13 @@ class ExchangePolicy(Policy):
         self.rule_state = self._rule.init(layout)
         self.controls = self._rule.controls(self.rule_state, 0.0)  # of the next step
         self.steps, self._is_paused = 0, False
-        self._importance: Vector | None = None  # float32[blocks], positive
 
     # -- For the mixer -------------------------------------------------------------------------------
 
     def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
         if self._is_paused:  # the final averaging must reach every block, whatever the rule prefers
             return super().scores(drift, ages)
-        scores = self._rule.offer(self.rule_state, np.maximum(drift, 0.0), self._importance)
+        scores = self._rule.offer(self.rule_state, np.maximum(drift, 0.0))
         return super().scores(np.asarray(scores, np.float32), ages)
 
     def share_of(self, update: Update) -> float:
@@ -128,10 +126,6 @@ class ExchangePolicy(Policy):
     def on_pause(self) -> None:
         """No steps follow, so ranges may shrink as fast as the models meet."""
         self.range_kept, self._is_paused = 0.0, True
-
-    def on_second_moments(self, squares: Vector) -> None:
-        """Take Adam's second moments, float32[n * BLOCK], to weight blocks by them."""
-        self._importance = importance(squares)
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import numpy as np
+
 from gossip.codec.body import malformed
+from gossip.codec.projections import Group
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.mixer import Mixer, MixStatistics
+from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.update import Vector
+from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
 
 BUDGET_MIN = 8192  # bytes of projections that any offer may carry; a large one, a byte for each value in its blocks
@@ -19,23 +24,39 @@ BUDGET_MIN = 8192  # bytes of projections that any offer may carry; a large one,
 class Projecting:
     """One node's side. Remembers the directions of each open exchange."""
 
-    def __init__(self, x: Vector, momentum: Vector | None, mixer: Mixer, policy: ExchangePolicy, seed: int) -> None:
+    def __init__(
+        self, x: Vector, moments: Callable[[], Averaged], mixer: Mixer, policy: ExchangePolicy, seed: int
+    ) -> None:
+        """moments: returns the momentum or the second moments, if exchanges may average them."""
         self.low_rank = LowRank(policy.layout.tensors, seed)
-        self._x, self._momentum, self._mixer, self._policy = x, momentum, mixer, policy
+        self._x, self._moments, self._mixer, self._policy = x, moments, mixer, policy
+        self._momentum = found if isinstance(found := moments(), np.ndarray) else None
+        self._are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open: dict[int, tuple[Subspace, int]] = {}  # by exchange id, with our steps at the offer
         self._round_trip = 0  # of the last answer, in steps
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._policy.controls.rank and self._policy.layout.tensors)
+
+    def takes_second_moments(self) -> bool:
+        """Send their factors with the next offers. False if the model has none, or a tensor is too large for that."""
+        can = self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
+        self._are_factors_due[:] = can
+        return can
 
     def offer(self, exchange_id: int, blocks: int, awaited: int, with_momentum: bool) -> bytes:
         """For an offer of so many blocks; may be empty. awaited: other offers of ours that are unanswered."""
         policy, x, momentum = self._policy, self._x, self._momentum
-        if not policy.controls.rank:
-            return b""
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
             return b""
         movement = x[group.span] - self._mixer.ref[group.span] if momentum is None else momentum[group.span]
         weights = policy.config.rule.weights(awaited, self._round_trip)
         sent = momentum if with_momentum and weights[1] else None
-        data, subspace = self.low_rank.offer(x, movement, sent, group, weights)
+        first, count, _ = group.key
+        factors = self._factors(group) if self._are_factors_due[first] else b""
+        self._are_factors_due[first : first + count] = False
+        data, subspace = self.low_rank.offer(x, movement, sent, group, weights, factors)
         self._open[exchange_id] = subspace, policy.steps
         return data
 
@@ -44,7 +65,11 @@ class Projecting:
         if not (bound := self._bound(mixed)):
             return b""
         with self._changing():
-            return self.low_rank.answer(self._x, self._momentum, offer, before, bound)
+            data = self.low_rank.answer(self._x, self._momentum, offer, before, bound)
+        if data and offer.factors:
+            data += self._factors(offer.subspace.group)
+            self._average_factors(offer)
+        return data
 
     def decode_answer(self, exchange_id: int, data: bytes) -> Projections:
         """On any thread. Raises PeerError."""
@@ -60,20 +85,24 @@ class Projecting:
         if bound := self._bound(mixed):
             with self._changing():
                 self.low_rank.apply(self._x, None if is_late else self._momentum, answer, bound)
+            self._average_factors(answer)
 
     def forget(self, exchange_id: int) -> None:
         self._open.pop(exchange_id, None)
 
+    def _factors(self, group: Group) -> bytes:
+        own = self._moments()
+        return factored_moments.encode(own.squares, group) if isinstance(own, SecondMoments) else b""
+
+    def _average_factors(self, given: Projections) -> None:
+        if given.factors and isinstance(own := self._moments(), SecondMoments):
+            factored_moments.average(own.squares, given.subspace.group, given.factors)
+            own.bound_steps(given.subspace.group.span)
+
     def _bound(self, mixed: MixStatistics) -> float:
         """Half the distance between both models, as the blocks that the defence has accepted show it."""
-        import os
 
-        return (
-            mixed.is_followed
-            * mixed.displacement_rms
-            * math.sqrt(self._mixer.frozen.exchanged)
-            * float(os.environ.get("X_B", 1))
-        )
+        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self._mixer.frozen.exchanged)
 
     @contextmanager
     def _changing(self) -> Iterator[None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -86,8 +87,8 @@ class Replica:
         )
         self.policy = ExchangePolicy(layout, config, statistics)
         self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
-        self.projecting = Projecting(x, optimizer.momentum if shares_momentum else None, self.mixer, self.policy, seed)
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
+        self.projecting = Projecting(x, partial(_moments_of, optimizer, shares_momentum), self.mixer, self.policy, seed)
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
         self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
         # Our arrays, counters and optimizer steps, while a newer state is loaded over them.
@@ -129,7 +130,7 @@ class Replica:
     @property
     def _shared_momentum(self) -> Vector | SecondMoments | None:
         """Momentum or second moments that exchanges may read and average; None if they may not."""
-        return self._optimizer.momentum if self.shares_momentum else self._optimizer.second_moments
+        return _moments_of(self._optimizer, self.shares_momentum)
 
     @property
     def awaited(self) -> int:
@@ -269,3 +270,7 @@ class Replica:
 def _write(source: Vector, target: Vector) -> None:
     """Copy `source` to the beginning of `target`. The padding behind it stays."""
     target[: source.size] = source
+
+
+def _moments_of(optimizer: OptimizerState, shares_momentum: bool) -> Vector | SecondMoments | None:
+    return optimizer.momentum if shares_momentum else optimizer.second_moments

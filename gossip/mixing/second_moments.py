@@ -52,26 +52,17 @@ class SecondMoments(NamedTuple):
             own[blocks] = np.maximum(own[blocks], self.least * means[blocks] ** 2)
         return mixed
 
+    def bound_steps(self, span: slice) -> None:
+        """Raise these squares to their lower bound, if the first moments are here."""
+        if self.means is not None:
+            np.maximum(self.squares[span], self.least * self.means[span] ** 2, out=self.squares[span])
+
     def _scale(self) -> tuple[float, float]:
         """Mean and largest of our squares; 0 where there are none, or one is not finite."""
         rows = self.squares.reshape(-1, BLOCK)
         some = rows[:: 1 + len(rows) // SAMPLED_MAX]
         unit = float(some.mean(dtype=np.float64))
         return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
-
-
-def importance(squares: Vector, floor: float = 0.03) -> Vector:
-    """How much the loss depends on each block, float32[n] with a mean of about 1: the size of its gradients.
-
-    squares: float32[n * BLOCK]. floor: the least value returned. A block without gradients counts as an average one.
-    """
-    with np.errstate(over="ignore", invalid="ignore"):
-        roots = np.sqrt(squares.reshape(-1, BLOCK).mean(axis=1))
-    is_known = np.isfinite(roots) & (roots > 0.0)
-    found = np.ones(len(roots), np.float32)
-    if is_known.any():
-        found[is_known] = np.maximum(roots[is_known] / roots[is_known].mean(), floor)
-    return found
 
 
 def least(betas: tuple[Any, Any], steps: Any) -> Any:

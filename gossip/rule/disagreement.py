@@ -40,7 +40,7 @@ class Disagreement:
         self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
         self._start: Floats | None = None
         self._steps = self._mixed = 0  # in the current window
-        self._cosines = 0
+        self._evidence = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
 
     @property
@@ -75,9 +75,10 @@ class Disagreement:
         if travelled > 0.0:
             self.spread = length / math.sqrt(self._steps) / travelled
         if length * older > 0.0:
-            self._cosines += 1
+            # Weighted by length: as the learning rate falls to 0, updates say less and less about the data.
+            self._evidence = (1 - self._weight) * self._evidence + length * length
             cosine = float(np.sum(self._current * self._older, dtype=np.float64)) / (length * older)
-            self.persistence += max(self._weight, 1 / self._cosines) * (cosine - self.persistence)
+            self.persistence += length * length / self._evidence * (cosine - self.persistence)
         self._older += np.float32(self._weight) * (self._previous - self._older)
         self._previous, self._current = self._current, np.zeros_like(self._current)
         self._steps = self._mixed = 0

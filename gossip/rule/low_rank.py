@@ -36,6 +36,7 @@ class Subspace(NamedTuple):
 
     group: Group
     directions: Floats
+    has_factors: bool  # second moments take the place of momentum
 
     def project(self, vector: Floats) -> Floats:
         found = np.empty(self.group.projections, np.float32)
@@ -52,6 +53,7 @@ class Projections(NamedTuple):
     subspace: Subspace
     of_x: Floats
     of_momentum: Floats | None
+    factors: bytes  # for factored_moments.py; may be empty
     weights: tuple[float, float] = (0.0, 0.0)
 
 
@@ -67,7 +69,13 @@ class LowRank:
         self._longest = 0.0  # the largest squared length that the momentum has had
 
     def offer(
-        self, x: Floats, movement: Floats, momentum: Floats | None, group: Group, weights: tuple[float, float]
+        self,
+        x: Floats,
+        movement: Floats,
+        momentum: Floats | None,
+        group: Group,
+        weights: tuple[float, float],
+        factors: bytes = b"",
     ) -> tuple[bytes, Subspace]:
         """The offer, empty if x is not finite, and what `decode_answer` needs. movement: A, in `group.span`."""
         first, sizes = group.key[0], (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
@@ -80,12 +88,12 @@ class LowRank:
         for each in known:
             each[:], at = directions[at : at + each.size], at + each.size
         packed = group.encode_directions(directions)
-        subspace = Subspace(group, group.decode_directions(packed))
+        subspace = Subspace(group, group.decode_directions(packed), bool(factors))
         of_x, *others = found = [subspace.project(each) for each in (x, momentum) if each is not None]
         if not all(map(is_bounded, found)):
             return b"", subspace
-        parts = HEADER.pack(*group.key, *weights), packed, of_x.astype("<f4").tobytes()
-        return b"".join((*parts, *map(group.encode_rounded, others))), subspace
+        parts = HEADER.pack(*group.key, *weights, bool(factors)), packed, of_x.astype("<f4").tobytes()
+        return b"".join((*parts, *map(group.encode_rounded, others), factors)), subspace
 
     def answer(self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, bound: float) -> bytes:
         """Move x and momentum. before: the projections of x before its blocks were exchanged. bound: on |D|."""
@@ -113,6 +121,11 @@ class LowRank:
             own = subspace.project(momentum)
             subspace.add(momentum, self._within_longest(momentum, own, -answer.of_momentum))
 
+    def fits_all(self, rank: int) -> bool:
+        """Whether no tensor is too large for an offer."""
+        sizes = ((each.rows * each.columns, each.offer_bytes(rank)) for each in self._tensors)
+        return all(values <= PARAMETERS_MAX and size <= BYTES_MAX for values, size in sizes)
+
     def next_group(self, rank: int, budget: int) -> Group | None:
         """The next tensors that fit into so many bytes; None if the next one does not, which then loses its turn."""
         first, count, room, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
@@ -128,22 +141,23 @@ class LowRank:
         """Raises PeerError."""
         if len(data) < HEADER.size:
             raise malformed(f"projections: {len(data)} bytes, expected a header of {HEADER.size}")
-        first, count, rank, weight, momentum_weight = HEADER.unpack_from(data)
+        first, count, rank, weight, momentum_weight, has_factors = HEADER.unpack_from(data)
         if not (0 <= weight <= 0.5 and 0 <= momentum_weight <= 0.5):
             raise malformed(f"projections: mixing weights of {weight} and {momentum_weight}, expected 0 to 0.5")
         group = self._group(first, count, rank)
         middle = HEADER.size + group.direction_bytes
         if len(data) < (end := middle + 4 * group.projections):
             raise malformed(f"projections: {len(data)} bytes, expected at least {end}")
-        subspace = Subspace(group, group.decode_directions(data[HEADER.size : middle]))
-        of_momentum = group.decode_rounded(data[end:]) if len(data) > end else None
-        return Projections(subspace, decode_floats(data[middle:end]), of_momentum, (weight, momentum_weight))
+        subspace = Subspace(group, group.decode_directions(data[HEADER.size : middle]), has_factors)
+        return Projections(
+            subspace, decode_floats(data[middle:end]), *_moments(data[end:], subspace), (weight, momentum_weight)
+        )
 
     @staticmethod
     def decode_answer(data: bytes, subspace: Subspace) -> Projections:
         """subspace: of our offer. Raises PeerError."""
         decode, edge = subspace.group.decode_rounded, subspace.group.rounded_bytes
-        return Projections(subspace, decode(data[:edge]), decode(data[edge:]) if len(data) > edge else None)
+        return Projections(subspace, decode(data[:edge]), *_moments(data[edge:], subspace))
 
     def _directions_of(self, tensor: int, size: int) -> Floats:
         if len(self._directions.get(tensor, ())) != size:
@@ -158,6 +172,15 @@ class LowRank:
         a, b = float(update @ update), float(update @ own)
         share = (math.sqrt(b * b + a * (self._longest - squares)) - b) / a if a > 0.0 else 0.0
         return update * np.float32(min(1.0, share))
+
+
+def _moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
+    """The end of a message: momentum, factors or neither."""
+    if data and not subspace.has_factors:
+        return subspace.group.decode_rounded(data), b""
+    if len(data) not in (0, subspace.group.factor_bytes):
+        raise malformed(f"factors: {len(data)} bytes, expected {subspace.group.factor_bytes}")
+    return None, data
 
 
 def _cut(update: Floats, bound: float) -> Floats:

@@ -1,16 +1,16 @@
-"""The update rule that ships: sparse pairwise averaging, with corrections that grow with the measured heterogeneity.
+"""The update rule that ships: pairwise averaging of a few blocks, and of every tensor in a few directions.
 
 For one member with the model x. disagreement.py measures the period tau, the spread q and the persistence rho.
 
-    heterogeneity   h = clip((rho - rho_iid) / (rho_full - rho_iid), 0, 1)
-    step            x += the optimizer's step, at `rate` times its learning rate
-                    x += a c;   c -= a c;   a = 1 / (correction_periods (tau + 1))
-    offer           the blocks with the largest |x - x at their last exchange|^2, times sqrt(v) under Adam;
-                    (1 - h) share_per_spread q + h share_max of the model per step
-    exchange        d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d;   c += h correction d
+    heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
+    step            x += the optimizer's step, at (1 - h) + h a b times its learning rate
+                    a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
+    offer           (1 - h) share_per_spread q + h share_max of the blocks per step: those that moved most;
+                    and each tensor's projections on 1 + h (rank - 1) directions
+    exchange        blocks: d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
+                    projections: low_rank.py.   Adam's second moments: factored_moments.py
 
-c is a control variate (SCAFFOLD, Karimireddy et al. 2020, arXiv 1910.06378) that is learnt from the updates, as
-quasi-global momentum is (Lin et al. 2021, arXiv 2102.04761), so it costs no bytes. At h = 0 the rule is plain averaging.
+The rule keeps nothing per parameter. At h = 0 it leaves the learning rate and the normalisation as they are.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from gossip.codec.interface import Codec
 from gossip.codec.lattice import LATTICE
+from gossip.codec.projections import RANK_MAX
 from gossip.errors import SpecError
 from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
 from gossip.rule.disagreement import Disagreement
@@ -44,7 +45,7 @@ class Controls(NamedTuple):
     rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
-    second_moments: float = 0.0  # offers per step that carry Adam's second moments
+    second_moments: float = 0.0  # the share of offers that carry Adam's second moments
     range_kept: float = 0.0  # the least share of a block's range that an exchange leaves, for the lattice codec
 
 
@@ -66,20 +67,19 @@ class Rule:
     persistence_full: float = 0.4
 
     # The share of the model to offer per step. Bytes are in proportion to it.
-    share_per_spread: float = 0.5
+    share_per_spread: float = 0.25
     share_max: float = 0.05
 
+    # Directions for each tensor (0: none). Each costs half a byte for a column, and seven bytes for a row.
     rank: int = 3
-    rank_iid: float = 3
-    momentum_weight: float = 1.5
-    weight: float = 1.0
+    # What a step leaves of momentum: its projections count that much less for each step of delay (0: none are sent).
+    momentum_decay: float = 0.9
+    second_moments: float = 0.34  # the share of offers that carry Adam's (0: none)
 
     # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
     # by up to this factor (1: not at all), as far as the period allows.
     adam_rate: float = 4.0
-    adam_period: float = 64.0  # from which the factor is 1
-    second_moments: float = 0.125  # offers per step that carry them; each is half as large again
-    importance: bool = True  # under Adam all values move about equally far, so prefer blocks with large gradients
+    adam_period: float = 160.0  # from which the factor is 1
 
     annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
     renormalisation: bool = True  # else a batch's statistics tell the network whose classes to expect
@@ -95,24 +95,28 @@ class Rule:
         return min(1.0, max(0.0, excess / (self.persistence_full - self.persistence_iid)))
 
     def step(self, state: State, x: Floats, steps: int) -> None:
-        """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK], changed in place."""
+        """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK]; a rule may change it."""
         state.measured.on_steps(x, steps)
 
-    def offer(self, state: State, drift: Floats, importance: Floats | None) -> Floats:
+    def offer(self, state: State, drift: Floats) -> Floats:
         """Scores, float32[blocks] and not negative: the blocks with the highest ones are offered.
 
-        drift: float32[blocks], the squared distance that each has moved since its last exchange. importance:
-        float32[blocks], the size of its gradients relative to the mean; None unless the optimizer is Adam.
+        drift: float32[blocks], the squared distance that each has moved since its last exchange.
         """
-        return drift * importance if self.importance and importance is not None else drift
+        return drift
 
     def exchange(self, state: State, blocks: Blocks, update: Floats) -> None:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
         state.measured.on_update(blocks, update)
 
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
-        weight = self.weight / (2 + max(1, awaited))
-        return min(0.5, weight), min(0.5, self.momentum_weight * weight * 0.9**round_trip)
+        """How far both sides move towards each other's projections, 0 to 0.5: those of x, and of the momentum.
+
+        awaited: our other offers that are unanswered. round_trip: in steps. Projections of all these offers, and of the
+        peers' own, remove the same difference, so they share it, as Metropolis weights do (Xiao & Boyd 2004).
+        """
+        weight = 1 / (2 + max(1, awaited))
+        return weight, 1.5 * weight * self.momentum_decay ** max(1, round_trip)
 
     def controls(self, state: State, progress: float) -> Controls:
         """What holds for the next step. progress: of the run, 0 to 1."""
@@ -124,15 +128,15 @@ class Rule:
         return Controls(
             share=min(self.share_max, (1 - h) * for_noise + h * self.share_max),
             heterogeneity=h,
-            rank=math.ceil(self.rank_iid + h * (self.rank - self.rank_iid)),
+            rank=math.ceil(1 + h * (self.rank - 1)) if self.rank else 0,
             rate=(1 - h) + h * rate,
             renormalisation=h * self.renormalisation,
-            second_moments=h * self.second_moments,
+            second_moments=self.second_moments,
             range_kept=h * self.range_kept,
         )
 
     def reset(self, state: State) -> None:
-        """x was replaced, or updates were taken back: forget what belongs to the earlier x."""
+        """x was replaced, or updates were taken back: a rule of your own forgets what belongs to the earlier x."""
 
     def __post_init__(self) -> None:
         if not is_rule_name(self.name):
@@ -152,8 +156,9 @@ class Rule:
 
 _LIMITS: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period"), (1, 10_000)),
-    **dict.fromkeys(("second_moments", "importance", "annealing", "renormalisation", "range_kept"), (0, 1)),
+    **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation", "range_kept"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),
+    "rank": (0, RANK_MAX),
     "share_max": (0.0001, 1),
 }

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
+from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.loop.frozen_part import DIGEST, FrozenPart
 from gossip.loop.mirror import Vector
@@ -109,9 +110,11 @@ class _Parts:
             for (name, each), start in zip(statistics.items(), tensors.starts[len(trained) :], strict=True)
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
+        placed = zip(tensors.starts, tensors.all(), strict=True)
         return UserModel(
             names=self.names,
             tensors=tensors,
+            shapes=[Tensor.of(start, each.shape) for start, each in placed if each.numel()],
             running_variances=_running_variances(spans),
             momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient else None,
             momentum_coefficient=coefficient,

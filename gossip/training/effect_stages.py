@@ -121,9 +121,11 @@ class EffectStages:
     def _pick_blocks(self, effect: ev.PickBlocks) -> list[Stage]:
         def pick(_: None) -> tuple[AnyOffer | None, bytes]:
             e, replica, fraction = effect, self._replica, effect.fraction
-            if projects := e.with_projections and replica.policy.controls.rank and replica.policy.layout.tensors:
-                fraction = min(fraction, (self._room(e.bits, e.with_momentum) - 1) / replica.policy.layout.exchanged)
-            offer = replica.offer(e.exchange_id, fraction, e.skip_in_flight, e.with_momentum, e.bits)
+            projects = e.with_projections and replica.projecting.is_active
+            in_blocks = e.with_momentum and not (projects and replica.projecting.takes_second_moments())
+            if projects:
+                fraction = min(fraction, (self._room(e.bits, in_blocks) - 1) / replica.policy.layout.exchanged)
+            offer = replica.offer(e.exchange_id, fraction, e.skip_in_flight, in_blocks, e.bits)
             if offer is None or not projects:
                 return offer, b""
             others = replica.awaited - 1

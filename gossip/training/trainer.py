@@ -213,8 +213,6 @@ class Trainer:
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
         """The steps since the last report, with what was measured of them: see `steps_done`."""
         self._steps_reported = self.steps
-        if (moments := self.optimizer.second_moments) is not None:
-            self.policy.on_second_moments(moments.squares)
         return steps_done(self, loss, step_s, step_cpu_s)
 
     def set_progress(self, progress: float, per_step: float) -> None:

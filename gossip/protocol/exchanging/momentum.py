@@ -1,7 +1,7 @@
 """Decides whether an exchange averages the optimizer's momentum along with the parameters.
 
-By default it does so only with a scaled learning rate. With non-IID data, the rule's correction does as much without
-the bytes. Momentum covers about the last 1 / (1 - coefficient) steps, so it pays only where exchanges are frequent.
+By default it does so only with a scaled learning rate. Otherwise its projections (rule/low_rank.py) are enough.
+Momentum covers about the last 1 / (1 - coefficient) steps, so it pays only where exchanges are frequent.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ class Pacing:
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
         self._has_second_moments = settings.has_second_moments and settings.average_momentum != "off"
-        self._moments_at_step = 0  # when an offer last carried them
+        self._since_moments = 0  # offers since one carried them
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
@@ -208,7 +208,7 @@ class Pacing:
 
     def sends_moments(self, done: StepsDone) -> bool:
         """Should the next offer carry momentum, or Adam's second moments? done: the trainer's last report."""
-        are_due = self._has_second_moments and (done.steps - self._moments_at_step) * done.second_moments >= 1.0
+        are_due = self._has_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
     def weight_of(self, peer: bytes) -> float:
@@ -231,7 +231,7 @@ class Pacing:
         """
         self.is_wanted = False
         for offer in (effect for effect in effects if isinstance(effect, PickBlocks)):
-            self._moments_at_step = steps if offer.with_momentum else self._moments_at_step
+            self._since_moments = 0 if offer.with_momentum else self._since_moments + 1
             self._begun_at_step = steps
             self._at_once += 1
             self.is_wanted = self._at_once < self._exchanges_in_a_period()

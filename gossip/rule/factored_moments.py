@@ -1,0 +1,52 @@
+"""Averages Adam's second moments between two members, from their row and column means.
+
+Adam divides each gradient by the root of its second moment v. Members' gradients cancel as they should only if all
+divide by the same numbers. A matrix V is close to the outer product of its row and column means (Adafactor, Shazeer &
+Stern 2018, arXiv 1804.04235), so each side sends those, r and c, and the other one sets
+
+    V = (V + mean(V) (r / mean(r)) (c / mean(c))^T) / 2
+
+The mean of V stays as it is. So a peer's loss may have another scale, and its optimizer another age.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from gossip.codec.projections import Group
+from gossip.rule.layout import Floats
+
+CODES_PER_OCTAVE = 8  # a mean is one byte: 255 for the largest of its side, and 0 for a tensor without gradients
+_VALUES = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
+
+
+def encode(squares: Floats, group: Group) -> bytes:
+    """`group.factor_bytes` bytes. squares: the second moments of the whole model, flat."""
+    import struct
+
+    return b"".join(_codes(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
+
+
+def average(squares: Floats, group: Group, factors: bytes) -> None:
+    """Change squares in place, by what a peer's `encode` returned. Any bytes of that length are valid."""
+    codes = np.frombuffer(factors, np.uint8)
+    for matrix in _matrices(squares, group):
+        of_rows, of_columns, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
+        if of_rows.any():
+            rows, columns = _VALUES[of_rows], _VALUES[of_columns]
+            matrix += np.outer(rows / rows.mean() * matrix.mean(), columns / columns.mean())
+            matrix *= np.float32(0.5)
+
+
+def _matrices(squares: Floats, group: Group) -> Iterator[Floats]:
+    for start, rows, columns, _ in group.shapes.tolist():
+        yield squares[group.span][start : start + rows * columns].reshape(rows, columns)
+
+
+def _codes(means: Floats) -> bytes:
+    if not 0.0 < (largest := means.max()) < np.inf:
+        return bytes(means.size)
+    octaves = np.log2(np.maximum(means / largest, _VALUES[1]))
+    return bytes(np.rint(255 + CODES_PER_OCTAVE * octaves).astype(np.uint8))
