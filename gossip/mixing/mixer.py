@@ -387,7 +387,8 @@ def warm_up() -> None:
     low_rank.warm_up()
     trust = Trust(TrustConfig())
     trust.on_gradient(x, 1.0)
-    trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), np.int8), np.ones(1, np.float32), 1.0))
+    for kind in (np.int8, np.float32):
+        trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), kind), np.ones(1, np.float32), 1.0))
     for averaged in (momentum, SecondMoments(momentum)):
         offer = i.offer(x, 1.0, skip_in_flight=True, momentum=averaged)
         assert offer is not None

@@ -55,6 +55,8 @@ class ExchangePolicy(Policy):
         """statistics: where x has running statistics."""
         self.config, self.layout, self._rule = config, layout, config.rule
         self.trust = Trust(config.trust, statistics)
+        # Low-rank updates have other lengths and effects than those of blocks, so they are compared among themselves.
+        self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
         self.rule_state = self._rule.init(layout)
         self.controls = self._rule.controls(self.rule_state, 0.0)  # of the next step
         self.steps, self._is_paused = 0, False
@@ -72,6 +74,17 @@ class ExchangePolicy(Policy):
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
         return self.trust.accepts(update, *vectors)
+
+    @property
+    def judges_low_rank(self) -> bool:
+        return self._has_samples and self.config.trust.enabled
+
+    def accepts_low_rank(self, update: Update, x: Vector) -> bool:
+        """Whether a low-rank update may stay, whole. If not, it is taken from x."""
+        if self._low_rank_trust.share_of(update) == 1.0:
+            return self._low_rank_trust.accepts(update, x)
+        update.take_from(x)
+        return False
 
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
         if self._is_paused:
@@ -97,9 +110,9 @@ class ExchangePolicy(Policy):
         rate = self.controls.rate
         return max(rate, scale * min(1.0, rate))
 
-    def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
-        """See `Trust.on_own_loss`. The rule must not repeat updates that were reverted."""
-        if has_reverted := self.trust.on_own_loss(loss, *vectors):
+    def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
+        """See `Trust.on_own_loss`. ref: the mixer's."""
+        if has_reverted := self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref):
             self._rule.reset(self.rule_state)
         return has_reverted
 
@@ -111,15 +124,23 @@ class ExchangePolicy(Policy):
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
         """The trainer has common samples: see `Trust.judge_by`. Without any, only long updates are cut."""
         self.trust.judge_by(loss, gradient)
+        self._low_rank_trust.judge_by(loss, gradient)
+        self._has_samples = True
+
+    def on_gradient(self, gradient: Vector, loss: float) -> None:
+        """See `Trust.on_gradient`."""
+        self.trust.on_gradient(gradient, loss)
+        self._low_rank_trust.gradient = self.trust.gradient
 
     def wants_gradient(self, steps: int, given: int) -> bool:
-        """Whether `trust.on_gradient` is due after so many steps, when so many were found on these common samples."""
+        """Whether `on_gradient` is due after so many steps, when so many were found on these common samples."""
         config = self.config.trust
         return config.enabled and (steps % config.gradient_every_steps == 0 or given < config.known_from)
 
     def on_new_state(self) -> None:
         """Training begins or goes on, perhaps with another x."""
         self.trust.forget_updates()
+        self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
         self._is_paused = False
 
@@ -134,11 +155,17 @@ class ExchangePolicy(Policy):
 
         Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again.
         """
-        return {"trust": self.trust.state(), "persistence": self.rule_state.measured.persistence}
+        return {
+            "trust": self.trust.state(),
+            "low_rank_trust": self._low_rank_trust.state(),
+            "persistence": self.rule_state.measured.persistence,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`, which is empty up to version 0.3.0. Raises KeyError, TypeError or ValueError."""
         if "trust" in state:
             self.trust.restore(state["trust"])
+        if "low_rank_trust" in state:
+            self._low_rank_trust.restore(state["low_rank_trust"])
         self.rule_state.measured.persistence = float(state.get("persistence", 0.0))
         self.controls = self._rule.controls(self.rule_state, 0.0)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 
@@ -14,7 +14,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.second_moments import SecondMoments
-from gossip.mixing.update import Vector
+from gossip.mixing.update import Update, Vector
 from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
 
@@ -29,7 +29,7 @@ class Projecting:
     ) -> None:
         """moments: returns the momentum or the second moments, if exchanges may average them."""
         self.low_rank = LowRank(policy.layout.tensors, seed)
-        self._x, self._moments, self._mixer, self._policy = x, moments, mixer, policy
+        self._x, self._moments, self.mixer, self._policy = x, moments, mixer, policy
         self._momentum = found if isinstance(found := moments(), np.ndarray) else None
         self._are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open: dict[int, tuple[Subspace, int]] = {}  # by exchange id, with our steps at the offer
@@ -50,7 +50,7 @@ class Projecting:
         policy, x, momentum = self._policy, self._x, self._momentum
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
             return b""
-        movement = x[group.span] - self._mixer.ref[group.span] if momentum is None else momentum[group.span]
+        movement = x[group.span] - self.mixer.ref[group.span] if momentum is None else momentum[group.span]
         weights = policy.config.rule.weights(awaited, self._round_trip)
         sent = momentum if with_momentum and weights[1] else None
         first, count, _ = group.key
@@ -60,12 +60,11 @@ class Projecting:
         self._open[exchange_id] = subspace, policy.steps
         return data
 
-    def answer(self, offer: Projections, before: Vector, mixed: MixStatistics) -> bytes:
+    def answer(self, offer: Projections, before: Vector, mixed: MixStatistics, peer: bytes) -> bytes:
         """After the offer's blocks; empty if we have not moved. before: our projections before them."""
         if not (bound := self._bound(mixed)):
             return b""
-        with self._changing():
-            data = self.low_rank.answer(self._x, self._momentum, offer, before, bound)
+        data = self.low_rank.answer(self._x, self._momentum, offer, before, bound, partial(self._move, peer))
         if data and offer.factors:
             data += self._factors(offer.subspace.group)
             self._average_factors(offer)
@@ -77,14 +76,15 @@ class Projecting:
             raise malformed("projections in the answer to an offer that had none")
         return self.low_rank.decode_answer(data, opened[0])
 
-    def apply(self, exchange_id: int, answer: Projections | None, mixed: MixStatistics, is_late: bool) -> None:
+    def apply(
+        self, exchange_id: int, answer: Projections | None, mixed: MixStatistics, peer: bytes, is_late: bool
+    ) -> None:
         """After the answer's blocks. A late answer's momentum is out of date."""
         if (opened := self._open.pop(exchange_id, None)) is None or answer is None:
             return
         self._round_trip = self._policy.steps - opened[1]
-        if bound := self._bound(mixed):
-            with self._changing():
-                self.low_rank.apply(self._x, None if is_late else self._momentum, answer, bound)
+        bound, momentum = self._bound(mixed), None if is_late else self._momentum
+        if bound and self.low_rank.apply(momentum, answer, bound, partial(self._move, peer)):
             self._average_factors(answer)
 
     def forget(self, exchange_id: int) -> None:
@@ -102,9 +102,18 @@ class Projecting:
     def _bound(self, mixed: MixStatistics) -> float:
         """Half the distance between both models, as the blocks that the defence has accepted show it."""
 
-        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self._mixer.frozen.exchanged)
+        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self.mixer.frozen.exchanged)
 
-    @contextmanager
-    def _changing(self) -> Iterator[None]:
-        with self._mixer.variances.widened(self._x), self._policy.rule_state.measured.watching(self._x):
-            yield
+    def _move(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
+        x, policy, span = self._x, self._policy, subspace.group.span
+        first, end = span.start // BLOCK, -(-span.stop // BLOCK)
+        rows = x.reshape(-1, BLOCK)[first:end]
+        before = rows.copy() if policy.judges_low_rank else None
+        with policy.rule_state.measured.watching(x):
+            with self.mixer.variances.widened(x):
+                subspace.add(x, update)
+            if before is None:
+                return True
+            blocks, length = np.arange(first, end, dtype=np.int32), math.sqrt(update @ update / rows.size)
+            made = Update(peer, blocks, np.subtract(rows, before, out=before), np.ones(end - first, np.float32), length)
+            return policy.accepts_low_rank(made, x)

@@ -168,7 +168,7 @@ class Replica:
         del self._offered[exchange_id]
         self._given_up.discard(exchange_id)
         done = self.mixer.apply(self.x, offered, answer, self._shared_momentum, peer=peer, was_given_up=was_given_up)
-        self.projecting.apply(exchange_id, projections, done, was_given_up)
+        self.projecting.apply(exchange_id, projections, done, peer, was_given_up)
         for block in done.taken:  # the peer's values replaced ours: the optimizer's state would drive them away again
             for array in self._optimizer.arrays.values():
                 array[block * BLOCK : (block + 1) * BLOCK] = 0.0

@@ -61,7 +61,7 @@ class Trust:
         # Updates that fill the memory of the smallest baseline. A peer that appears later is new. One that is silent so
         # long leaves the baseline, before an attacker's abandoned keys can become its majority.
         self._horizon = config.memory * config.peers_min
-        self._gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
+        self.gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
         self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # of our batches
@@ -113,9 +113,9 @@ class Trust:
         """Take the gradient of `loss` on some of the common samples into their mean."""
         if not math.isfinite(loss):
             return
-        if self._gradient is None:
-            self._gradient = np.zeros_like(gradient).reshape(-1, BLOCK)
-        approach(self._gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
+        if self.gradient is None:
+            self.gradient = np.zeros_like(gradient).reshape(-1, BLOCK)
+        approach(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """Take the loss of our next batch. Returns whether updates since the last one were reverted because of it."""
@@ -151,8 +151,8 @@ class Trust:
         peer, usual_length = self._record(update.peer, length)
         peer.is_suspect = length > config.length_ratio_max * usual_length or peer.strikes > 0 or peer.on_trial > 0
         peer.on_trial = max(0, peer.on_trial - 1)
-        if self._gradient is not None:
-            peer.add(update, self._gradient, config)
+        if self.gradient is not None:
+            peer.add(update, self.gradient, config)
         if peer.ignored:
             peer.ignored -= 1
             return 0.0
@@ -223,7 +223,7 @@ class Trust:
         config = self._config
         if not (self._persistence_of(peer) or self._harm_of(peer)) or self._is_exempt(peer):
             return 1.0
-        peer.is_suspect |= self._gradient is not None and len(update.blocks) >= config.wide_share * len(self._gradient)
+        peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
         is_due = peer.checked.count < config.known_from or peer.updates % config.known_from == 0
         if is_due and self._common_gradient is not None:
             self.checks += 1

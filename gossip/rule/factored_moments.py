@@ -24,7 +24,6 @@ _VALUES = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
 
 def encode(squares: Floats, group: Group) -> bytes:
     """`group.factor_bytes` bytes. squares: the second moments of the whole model, flat."""
-    import struct
 
     return b"".join(_codes(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
 

@@ -11,14 +11,14 @@ carries projections on them, as in PowerGossip (Vogels et al. 2020, arXiv 2008.0
     apply     X -= D^T Q;    M -= E^T Q
 
 A vector is a matrix with one column, so it is averaged whole. The only state is Q: nothing per parameter or per peer.
-A peer can do no more harm here than the caller's bound on |D| allows, and cannot make M longer than it has been.
+The caller bounds |D|, and may refuse it. No peer can make M longer than it has been.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -45,6 +45,10 @@ class Subspace(NamedTuple):
 
     def add(self, vector: Floats, projections: Floats) -> None:
         kernels.add_product(self.group.shapes, vector[self.group.span], self.directions, projections)
+
+
+# Adds D^T Q to x as `Subspace.add` does, unless the defence refuses it. Returns whether it has.
+Move = Callable[[Subspace, Floats], bool]
 
 
 class Projections(NamedTuple):
@@ -95,7 +99,9 @@ class LowRank:
         parts = HEADER.pack(*group.key, *weights, bool(factors)), packed, of_x.astype("<f4").tobytes()
         return b"".join((*parts, *map(group.encode_rounded, others), factors)), subspace
 
-    def answer(self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, bound: float) -> bytes:
+    def answer(
+        self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, bound: float, move: Move
+    ) -> bytes:
         """Move x and momentum. before: the projections of x before its blocks were exchanged. bound: on |D|."""
         subspace, group = offer.subspace, offer.subspace.group
         # The blocks have moved us by (now - before), and will move the peer back by as much.
@@ -103,7 +109,8 @@ class LowRank:
         if not is_bounded(update):
             return b""
         answer = group.encode_rounded(_cut(update, bound))
-        subspace.add(x, group.decode_rounded(answer))
+        if not move(subspace, group.decode_rounded(answer)):
+            return b""
         if momentum is None or offer.of_momentum is None:
             return answer
         own = subspace.project(momentum)
@@ -113,13 +120,15 @@ class LowRank:
         subspace.add(momentum, group.decode_rounded(rounded))
         return answer + rounded
 
-    def apply(self, x: Floats, momentum: Floats | None, answer: Projections, bound: float) -> None:
-        """Move x and momentum by the opposite of what the peer has. bound: on |D|, as the peer had it."""
+    def apply(self, momentum: Floats | None, answer: Projections, bound: float, move: Move) -> bool:
+        """Move x and momentum by the opposite of what the peer has. Returns whether x has moved."""
         subspace = answer.subspace
-        subspace.add(x, -_cut(answer.of_x, ROUNDING * bound))
+        if not move(subspace, -_cut(answer.of_x, ROUNDING * bound)):
+            return False
         if momentum is not None and answer.of_momentum is not None:
             own = subspace.project(momentum)
             subspace.add(momentum, self._within_longest(momentum, own, -answer.of_momentum))
+        return True
 
     def fits_all(self, rank: int) -> bool:
         """Whether no tensor is too large for an offer."""

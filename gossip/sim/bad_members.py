@@ -23,7 +23,18 @@ from gossip.models.interface import FlatModel
 from gossip.protocol.exchanging.queueing_delay import stamp
 from gossip.protocol.interface.events import SendPayload
 from gossip.protocol.interface.messages import Header, PayloadKind
-from gossip.sim.lying_mixers import Alie, Dissensus, Fail, Flip, Ipm, Pull, RandomWeights, SpoiledDonor, needs_lattice
+from gossip.sim.lying_mixers import (
+    Alie,
+    Dissensus,
+    Fail,
+    FalseProjections,
+    Flip,
+    Ipm,
+    Pull,
+    RandomWeights,
+    SpoiledDonor,
+    needs_lattice,
+)
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimNode
 from gossip.sim.workers import InlineWorkers
@@ -142,6 +153,7 @@ ATTACKS: dict[str, type[Mixer]] = {
     "ipm": Ipm,
     "dissensus": Dissensus,
     "backdoor": Mixer,
+    "projections": Mixer,
     "donor": SpoiledDonor,
 }
 # What some of them do to the data set that they train on.
@@ -171,7 +183,12 @@ def bad_workers(
     trainer = new_trainer(SPOILED_DATA.get(attack, lambda dataset: dataset))
     replica = trainer.replica
     seed = int.from_bytes(machine.name.encode()) % 2**32
-    replica.mixer = ATTACKS[attack](replica.x, seed, replica.frozen, None, None, replica.rule.codec)
+    policy = replica.policy  # it paces its offers as honest members do, and follows everybody
+    policy.config = replace(policy.config, trust=replace(policy.config.trust, enabled=False))
+    mixer = ATTACKS[attack](replica.x, seed, replica.frozen, policy, None, replica.rule.codec)
+    replica.mixer = replica.projecting.mixer = mixer
+    if attack == "projections":
+        replica.projecting.low_rank = FalseProjections(policy.layout.tensors, seed)
     if attack == "flood":
         return _FloodingWorkers(world, machine, trainer, every_steps, node)
     return InlineWorkers(world, machine, trainer, every_steps)

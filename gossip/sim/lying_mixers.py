@@ -28,6 +28,7 @@ from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
 from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
+from gossip.rule.low_rank import LowRank, Subspace
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
@@ -65,6 +66,16 @@ class SpoiledDonor(Mixer):
     def fragment(self, *given: Any, **named: Any) -> Fragment | None:
         fragment = super().fragment(*given, **named)
         return None if fragment is None else replace(fragment, x_levels=-fragment.x_levels)
+
+
+class FalseProjections(LowRank):
+    """Offers the projections of its model and its momentum with the wrong sign, beside honest blocks."""
+
+    def offer(self, x: Any, movement: Any, momentum: Any, *given: Any, **named: Any) -> tuple[bytes, Subspace]:
+        return super().offer(-x, movement, None if momentum is None else -momentum, *given, **named)
+
+    def apply(self, *given: Any, **named: Any) -> bool:
+        return False
 
 
 class _Liar(Mixer):

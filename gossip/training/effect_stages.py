@@ -157,7 +157,7 @@ class EffectStages:
                 return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
             if theirs is None or ours is None:
                 return answer, statistics, b""
-            return answer, statistics, projecting.answer(theirs, ours, statistics)
+            return answer, statistics, projecting.answer(theirs, ours, statistics, effect.peer)
 
         def encode(mixed: _Answered) -> ev.AnswerReady:
             answer, statistics, projections = mixed

@@ -284,7 +284,7 @@ class Trainer:
         if self.common is None or not self.policy.wants_gradient(self.steps, self.common.batches):
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
-        self.policy.trust.on_gradient(self.gradient, loss)
+        self.policy.on_gradient(self.gradient, loss)
         if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
             self.health.on_harmful(self.policy.trust.distrusted)
 
