@@ -1,4 +1,4 @@
-"""What does each heuristic of the exchange buy? Switches them off one at a time, and compares with what ships.
+"""What does each heuristic of the defence buy? Switches them off one at a time, and compares with what ships.
 
 Runs are those of attacks.py, paired by seed. Every heuristic is tried with IID data, with non-IID data, and in the
 scenarios that it is meant for. A figure is the change of the honest members' mean accuracy in points, and of their
@@ -10,6 +10,7 @@ gave the very same run, so the heuristic never acted.
 
 --set NAME=VALUE compares other thresholds with the shipped ones instead, by their names in gossip/sim/tuning.py. With
 --keep, finished runs are added to that file and are not run again; delete it after changing the code.
+analysis/bench/rule_ablation.py does the same for the update rule.
 """
 
 from __future__ import annotations
@@ -106,11 +107,11 @@ HEURISTICS: dict[str, Heuristic | None] = {
     "offer-size": Heuristic({"exchange.credit.share_max": 1e9}, ["flood"]),
     "backoff": Heuristic({"exchange.deadlines.backoff_max_s": 0.0}, ["flood"]),
     "slow-peers": Heuristic({"exchange.pace.slow_periods": inf}),
-    "momentum": Heuristic({"exchange.pace.momentum_steps_max": 0}),
-    "alarm": Heuristic({"exchange.density.alarm": 1.0}, ["32-nodes"]),
-    "iid-by-distance": Heuristic({"exchange.density.iid_power": 0}),
-    "iid-by-loss": Heuristic({"exchange.density.learnt_below": 1e-9}),
-    "non-iid-density": Heuristic({"exchange.density.non_iid": 1.0}, ["own-data"]),
+    "momentum": Heuristic({"policy.rule.momentum_decay": 0}),
+    "alarm": None,
+    "iid-by-distance": None,
+    "iid-by-loss": None,
+    "non-iid-density": None,
 }
 
 

@@ -44,6 +44,7 @@ from rows import record
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.mixing.mixer import Mixer
+from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.trust import Trust
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
 from gossip.sim.simulation import Plan, Simulation
@@ -58,7 +59,12 @@ from gossip.util.overrides import parse_overrides, with_overrides
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NOBODY, NEEDS_CHURN = "none", "donor"
-DEFENCE = ((Mixer, "_follow"), (Trainer, "_find_common_gradient"), (Trust, "on_own_loss"))  # all of its work
+DEFENCE = (
+    (Mixer, "_follow"),
+    (Trainer, "_find_common_gradient"),
+    (Trust, "on_own_loss"),
+    (ExchangePolicy, "accepts_low_rank"),
+)  # all of its work
 
 
 @dataclass(frozen=True, slots=True)

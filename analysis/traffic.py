@@ -49,7 +49,7 @@ def parcels(run: Run) -> Iterator[tuple[str, str, str, int]]:
 
 
 def bits_per_parameter(run: Run) -> float | None:
-    """Of both messages of an exchange together. None without exchanges, and for runs of versions that do not tell."""
+    """Of both messages, projections included, per parameter in their blocks. None where a run does not tell."""
     blocks = sum(outcome.get("blocks_offered", 0) for outcome in run.outcomes)
     sent = sum(count for _, _, what, count in parcels(run) if what in EXCHANGED)
     return 8 * sent / (blocks * BLOCK) if blocks else None

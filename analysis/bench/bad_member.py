@@ -24,7 +24,7 @@ from gossip.sim.bad_members import ATTACKS
 
 BAD = (sys.executable, str(Path(__file__).parents[2] / "tests/system/bad_node.py"))
 HOLD = (sys.executable, str(Path(__file__).with_name("hold.py")))
-NOT_LIVE = ("flood", "donor")  # the first is the simulator's own; the second needs newcomers
+NOT_LIVE = ("flood", "projections", "donor")  # the first two are the simulator's own; the last needs newcomers
 HONEST, NOBODY = 4, "none"
 STEP_S, DELAY_S = 0.002, 0.001  # of five processes on two cores
 PATIENCE_S = 600.0

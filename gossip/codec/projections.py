@@ -120,5 +120,6 @@ def detach(body: bytes) -> tuple[bytes, bytes]:
 
 def _levels(values: Vector, lengths: NDArray[np.int64], most: int) -> tuple[Vector, NDArray[np.int8]]:
     """For each run of these lengths a scale, and the values in multiples of it, from -most to most."""
-    scales = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths) / np.float32(most) + np.float32(1e-30)
+    peaks: Vector = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths)
+    scales = peaks / np.float32(most) + np.float32(1e-30)
     return scales, np.rint(values / scales.repeat(lengths)).astype(np.int8)

@@ -108,11 +108,6 @@ class ChunkSampler:
         """Samples of the data set to train on, here or not."""
         return self._data.manifest.samples("train")
 
-    @property
-    def epoch_samples(self) -> int:
-        """About as many as this node's chunks hold, here or not."""
-        return len(self._mine) * self._data.rows
-
     # -- The trainer's thread ------------------------------------------------------------------------
 
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:

@@ -40,10 +40,6 @@ class Sampler:
         self._batch = np.empty(batch, dtype=np.int64)
         self._order = self._order_of_epoch()
 
-    @property
-    def epoch_samples(self) -> int:
-        return len(self._indices)
-
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
         """The indices of the next batch, int64[batch]. The next call overwrites them.
 

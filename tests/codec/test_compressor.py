@@ -152,7 +152,9 @@ def test_a_damaged_body_is_refused_or_harmless() -> None:
 def test_an_offer_that_fails_on_the_trainers_thread_does_not_end_the_node() -> None:
     i, j = pair()
     i.offer()
-    replica = SimpleNamespace(mixer=j.mixer, frozen=j.mixer.frozen, respond=lambda it, *_: j.mixer.respond(j.x, it))
+    replica = SimpleNamespace(
+        projecting=None, mixer=j.mixer, frozen=j.mixer.frozen, respond=lambda it, *_: j.mixer.respond(j.x, it)
+    )
     body = i.coder.encode_offer(i.sent._replace(payload=b"short")).body
     effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
     decode, mix, _ = EffectStages(SimpleNamespace(replica=replica)).chain(effect)  # type: ignore[arg-type]

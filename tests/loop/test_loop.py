@@ -24,7 +24,6 @@ from gossip.loop import model_sync
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member import LoopMember
 from gossip.loop.member_links import MemberLinks
-from gossip.loop.model_sync import ModelSync
 from gossip.loop.node import LoopOptions, first_difference
 from gossip.loop.saved_member import read_saved_member
 from gossip.mixing.config import PolicyConfig
@@ -588,9 +587,8 @@ def test_the_rules_step_reaches_a_small_model_at_once_and_a_large_one_with_the_n
 
 
 def test_the_budget_is_generous_at_first_and_then_follows_the_heterogeneity() -> None:
-    """Shared buffers get no correction meanwhile."""
     weights, budgets = Weights(size=256), []
-    loop = stepping_loop(weights, Rule(), shared_buffers=[slice(250, 256)])
+    loop = stepping_loop(weights, Rule())
     for step in range(400):
         budgets.append(loop.sync.budget)
         if step > 250:
@@ -598,7 +596,6 @@ def test_the_budget_is_generous_at_first_and_then_follows_the_heterogeneity() ->
             loop.policy.learn(update, np.zeros(1, np.bool_))
         loop.sync.on_step()
     assert [budgets[step] for step in (0, 100, 250, -1)] == pytest.approx([0.15, 0.15, 0.02, 0.15])
-    assert weights.w[:250].all() and not weights.w[250:].any()
 
 
 @pytest.mark.parametrize("method", ["step", "exchange"])
@@ -611,20 +608,6 @@ def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str
         LoopMember(model(own := Weights()), options(tmp_path / "b", first.ticket, rule=broken), 0, "b") as other,
     ):
         wait_until(lambda: bool(step(other, own, 1.0)))
-
-
-@pytest.mark.parametrize("copies", [ModelSync._sync_some, ModelSync.sync_now])
-def test_blocks_are_offered_by_what_they_mean_for_the_loss(copies: Callable[[ModelSync], None]) -> None:
-    """Under Adam all move about equally far. Running statistics have no gradient, and must not starve for that."""
-    weights, squares = Weights(size=4 * 256), Weights(size=4 * 256)
-    loop = ExternalTrainer(model(weights, second_moments=squares), seed=1)
-    weights.w += np.repeat(np.float32([1.2, 1.0, 1.1, 1.0]), 256)
-    squares.w += np.repeat(np.float32([1e-4, 1.0, 1e-4, 0.0]), 256)
-    loop.sync.count()
-    while not loop.sync._syncs:
-        copies(loop.sync)
-    loop.advance()
-    assert loop.replica.offer(1, 0.5, skip_in_flight=True).blocks.tolist() == [1, 3]
 
 
 def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:

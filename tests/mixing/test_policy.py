@@ -10,7 +10,7 @@ import pytest
 
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import DEFAULT_POLICY, OfferConfig, PolicyConfig
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.update import Update
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -95,22 +95,9 @@ def test_after_a_restart_old_lengths_do_not_cut_the_updates_that_catch_up() -> N
     assert receive(again, HONEST[0], 0.1) == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_restart_remembers_that_data_are_iid() -> None:
-    """Until that is known a node sends three times the bytes."""
+def test_a_restart_remembers_the_heterogeneity() -> None:
     trainer = trainer_of(is_own=True)
-    assert trainer.policy.seems_non_iid
-    for number in range(40):
-        levels = np.full((1, BLOCK), (-1) ** number, np.int8)
-        update = Update(HONEST[0], np.zeros(1, np.int32), levels, np.ones(1, np.float32), 1.0)
-        trainer.policy.learn(update, np.zeros(1, np.bool_))
-    assert restarted(trainer, is_own=True).policy.seems_iid
-
-
-@pytest.mark.parametrize(("by_importance", "block"), [(False, 0), (True, 3)])
-def test_the_built_in_trainer_offers_by_importance_if_its_policy_says_so(by_importance: bool, block: int) -> None:
-    trainer = trainer_of(policy=PolicyConfig(offer=OfferConfig(by_importance=by_importance)), optimizer="adamw")
-    trainer.step()
-    trainer.x[:] = trainer.replica.mixer.ref + np.repeat(np.linspace(1.2, 1.0, BLOCKS, dtype=np.float32), BLOCK)
-    trainer.optimizer.second_moments.squares[3 * BLOCK : 4 * BLOCK] *= 1e4
-    trainer.report(1.0, 0.01, 0.01)
-    assert trainer.replica.offer(1, 1 / BLOCKS, skip_in_flight=True).blocks.tolist() == [block]
+    for _ in range(40):
+        trainer.step()
+        receive(trainer, HONEST[0], 0.1)
+    assert trainer.policy.is_non_iid and restarted(trainer, is_own=True).policy.is_non_iid

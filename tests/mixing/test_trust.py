@@ -14,6 +14,7 @@ from gossip.mixing.mixer import Mixer
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update
+from gossip.rule import Layout
 from gossip.sim.workloads import WORKLOADS
 
 BLOCKS = 8
@@ -168,7 +169,7 @@ def test_the_answer_says_what_was_left_of_an_update() -> None:
     draw = np.random.default_rng(2)
     x = draw.normal(size=BLOCKS * BLOCK).astype(np.float32)
     models = [x.copy(), x + np.float32(0.01) * draw.normal(size=x.size).astype(np.float32)]
-    policy = ExchangePolicy(BLOCKS, DEFAULT_POLICY, (), has_own_data=False)
+    policy = ExchangePolicy(Layout(BLOCKS), DEFAULT_POLICY)
     mixers = [Mixer(models[0]), Mixer(models[1], policy=policy)]
     for peer in HONEST:
         policy.trust.share_of(update_of(peer, np.full((1, BLOCK), 1e-4, np.float32)))
@@ -188,7 +189,7 @@ def test_the_answer_says_what_was_left_of_an_update() -> None:
 def test_an_offerer_that_cuts_its_update_changes_the_sum() -> None:
     """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
     x = np.random.default_rng(2).normal(size=BLOCKS * BLOCK).astype(np.float32)
-    y, policy = x.copy(), ExchangePolicy(BLOCKS, DEFAULT_POLICY, (), has_own_data=False)
+    y, policy = x.copy(), ExchangePolicy(Layout(BLOCKS), DEFAULT_POLICY)
     ours, theirs = Mixer(x, policy=policy), Mixer(y)
     for peer in HONEST:
         policy.share_of(update_of(peer, np.full((1, BLOCK), 1e-3, np.float32)))

@@ -9,7 +9,7 @@ import pytest
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.momentum import momentum_refusal, momentum_steps_max
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import Header, PayloadKind, Phase
+from gossip.protocol.interface.messages import FEATURES, Feature, Greeting, Header, PayloadKind, Phase
 from gossip.protocol.node import Node, NodeSettings
 from tests.protocol.test_node import ME, A, meet, of
 
@@ -26,13 +26,11 @@ from tests.protocol.test_node import ME, A, meet, of
     ],
 )
 def test_when_momentum_is_averaged(setting: str, momentum: float, every_steps: int, wanted: bool) -> None:
-    assert (every_steps <= momentum_steps_max(setting, momentum)) is wanted
+    assert (every_steps <= momentum_steps_max(setting, momentum, scales_rate=True)) is wanted
 
 
-def test_second_moments_are_averaged_at_any_pace() -> None:
-    """They hardly change within a hundred steps."""
-    assert momentum_steps_max("auto", 0.0, has_second_moments=True) > 300
-    assert momentum_steps_max("off", 0.0, has_second_moments=True) == 0
+def test_without_a_scaled_rate_only_the_experiment_has_momentum_averaged() -> None:
+    assert momentum_steps_max("auto", 0.9) == 0 < momentum_steps_max("on", 0.9)
 
 
 def test_only_momentum_that_is_demanded_and_missing_is_refused() -> None:
@@ -53,6 +51,7 @@ def test_a_node_asks_for_momentum_while_it_steps_and_not_in_the_last_rounds(ever
         every_steps=every_steps,
         blocks=0.1,
         average_momentum="auto",
+        scales_rate=True,
         momentum=0.9,
     )
     me = Node(settings, random.Random(1))
@@ -82,6 +81,7 @@ def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs
         every_steps=4,
         blocks=0.1,
         average_momentum="auto",
+        scales_rate=True,
         momentum=0.0 if has_second_moments else 0.9,
         has_second_moments=has_second_moments,
         has_own_optimizer=True,
@@ -90,7 +90,7 @@ def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs
     me.start(0.0)
     meet(me, A, has_second_moments=theirs)
     assert me.membership.status.has_second_moments is has_second_moments, "as it tells others"
-    (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02, second_moments=1.0), 1.0), ev.PickBlocks)
     offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 7, 4), b"blocks")
     (respond,) = of(me.handle(offer, 1.0), ev.Respond)
     assert pick.with_momentum is respond.with_momentum is (has_second_moments == theirs)
@@ -103,3 +103,14 @@ def test_an_exchange_says_how_many_blocks_gave_momentum() -> None:
     exchanges.on_offer_ready(pick.exchange_id, b"body", 4, 0.0)
     (mixed,) = exchanges.on_mixed(pick.exchange_id, blocks=9, failed=2, now=1.0, momentum_mixed=6)
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_nodes_of_version_0_4_get_no_projections(is_new: bool) -> None:
+    settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
+    me = Node(settings, random.Random(1))
+    me.start(0.0)
+    meet(me, A)
+    me.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else FEATURES ^ 1 << Feature.PROJECTIONS))
+    (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    assert pick.with_projections is is_new

@@ -1,4 +1,4 @@
-"""The rule of pace: what follows from delay, CPU, bytes and alarms, and how calmly it is followed."""
+"""The rule of pace: what follows from delay, CPU, bytes and the rule's share, and how calmly it is followed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 
 import pytest
-from gossip.protocol.exchanging.density import RunSize
 
 from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import Exchanges
@@ -27,12 +26,10 @@ MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_tr
 
 
 def test_quick_links_and_slow_steps_have_the_densest_pace() -> None:
-    """Little and often: a tenth of the model every 2 steps; with momentum a third less of it, for as many bytes."""
+    """Little and often: a tenth of the model every 2 steps."""
     slow = replace(MLP, step_s=0.05, step_cpu_s=0.05)
     pace = decide(slow)
-    assert (pace.every_steps, pace.blocks, pace.slots) == (2, 2 / PACE.ratio, 2) and not pace.with_momentum
-    pace = decide(replace(slow, momentum_steps_max=4))
-    assert (pace.every_steps, pace.blocks) == (2, 2 / PACE.ratio / PACE.momentum_cost) and pace.with_momentum
+    assert (pace.every_steps, pace.blocks, pace.slots) == (2, 2 * MLP.share, 2) and not pace.with_momentum
 
 
 def test_exchanges_take_a_twentieth_of_a_core_where_steps_are_quick() -> None:
@@ -40,13 +37,13 @@ def test_exchanges_take_a_twentieth_of_a_core_where_steps_are_quick() -> None:
     pace = decide(replace(MLP, step_cpu_s=6e-4))
     assert pace.blocks == 0.5 and "CPU" in pace.why
     assert pace.every_steps == pytest.approx(58, abs=1), "1.7 ms for both sides with their sockets, in 35 ms of steps"
-    assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == PACE.ratio_max / 2
+    assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == PACE.slack / MLP.share / 2
 
 
 def test_cpu_asks_for_fewer_blocks_where_that_is_sooner() -> None:
     """Between both: begun as often as the share of a core allows for as many blocks as that takes."""
     pace = decide(replace(MLP, step_s=4e-3, step_cpu_s=4e-3))
-    assert 2 < pace.every_steps < PACE.ratio / 2 and pace.blocks == pace.every_steps / PACE.ratio
+    assert 2 < pace.every_steps < 0.5 / MLP.share and pace.blocks == pace.every_steps * MLP.share
     assert pace.every_steps == 7, "1.4 ms for both sides of a third of the model, in 28 ms of steps"
 
 
@@ -66,16 +63,16 @@ def test_a_slow_link_spends_what_momentum_cost_on_blocks() -> None:
     """Bytes are scarce there: momentum stays at home, and the blocks it took the place of go."""
     slow = replace(MLP, step_s=0.05, step_cpu_s=0.05, momentum_steps_max=4, is_link_slow=True)
     pace = decide(slow)
-    assert pace.by_bytes and not pace.with_momentum and pace.blocks == 2 / PACE.ratio
+    assert pace.by_bytes and not pace.with_momentum and pace.blocks == 2 * MLP.share
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.001, 0.1, 3.0, 100.0])
 @pytest.mark.parametrize("step_s", [1e-4, 1e-2, 3.0, 60.0])
 @pytest.mark.parametrize("cap", [math.inf, 1e9, 125_000, 1_000])
 @pytest.mark.parametrize("window", [math.inf, 4_096])
-@pytest.mark.parametrize("density", [1.0, 2.0])
+@pytest.mark.parametrize("share", [0.05, 0.1])
 def test_a_pace_is_always_within_its_limits(
-    round_trip_s: float, step_s: float, cap: float, window: float, density: float
+    round_trip_s: float, step_s: float, cap: float, window: float, share: float
 ) -> None:
     """Whatever was measured: 1 to 512 steps, a share of the model, one to four slots; accuracy's bound if free."""
     figures = replace(
@@ -85,25 +82,25 @@ def test_a_pace_is_always_within_its_limits(
         round_trip_s=round_trip_s,
         cap_bytes_per_s=cap,
         window_bytes=window,
-        density=density,
+        share=share,
     )
     pace = decide(figures)
     assert 1 <= pace.every_steps <= 512 and 0 < pace.blocks <= 1 and 1 <= pace.slots <= 4 and pace.why
     if not pace.by_bytes:
-        assert pace.every_steps / pace.blocks <= PACE.ratio_max
+        assert pace.every_steps / pace.blocks <= PACE.slack / MLP.share
     if cap < math.inf:
         assert pace.blocks * figures.whole_bytes <= max(0.2, pace.every_steps * step_s) * cap * 1.001
 
 
 def test_what_is_pinned_stays_pinned() -> None:
     """Figures that would change everything change nothing the experiment says."""
-    pace = decide(replace(MLP, round_trip_s=1.0, density=2.0), every_steps=8, blocks=0.5)
+    pace = decide(replace(MLP, round_trip_s=1.0, share=0.1), every_steps=8, blocks=0.5)
     assert (pace.every_steps, pace.blocks) == (8, 0.5)
     assert decide(MLP, every_steps=40).blocks == 0.5
     slow = replace(MLP, window_bytes=8192, is_link_slow=True)
     assert decide(slow, every_steps=32).every_steps == 32 and decide(slow, every_steps=1).every_steps == 1
     assert decide(replace(MLP, cap_bytes_per_s=125_000), blocks=0.05).blocks == 0.05
-    assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 * PACE.ratio)
+    assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 / MLP.share)
     capped = replace(MLP, cap_bytes_per_s=125_000, momentum_steps_max=ALWAYS)
     assert decide(capped).with_momentum, "on means on, also where bytes are scarce"
     assert "0.5 of the model, as the experiment says, would take 0.3 s" in decide(capped, blocks=0.5).why
@@ -119,12 +116,12 @@ def test_a_cap_makes_exchanges_small_and_lets_the_bucket_time_them() -> None:
 # -- Following the rule -------------------------------------------------------------------------------
 
 
-def pacing(exchanges: Exchanges, size: RunSize | None = None, **settings: object) -> Pacing:
+def pacing(exchanges: Exchanges, **settings: object) -> Pacing:
     chosen: dict[str, object] = {
         "every_steps": 8, "blocks": 0.25, "is_every_free": True, "are_blocks_free": True, "parameters": 10**5,
         "key": PEER, "address": "", "seeds": (), "fragments": 1, "samples_total": 10**9, **settings,
     }  # fmt: skip
-    paced = Pacing(exchanges, NodeSettings(**chosen), lambda: size or RunSize())  # type: ignore[arg-type]
+    paced = Pacing(exchanges, NodeSettings(**chosen))  # type: ignore[arg-type]
     paced.windows.ours.bytes = 1e6
     return paced
 
@@ -171,114 +168,49 @@ def test_reports_come_when_an_exchange_is_due() -> None:
         assert paced._set_period() == wanted
 
 
-def test_an_alarm_doubles_the_blocks_and_goes_when_it_is_calm() -> None:
-    """Peers that move apart lose each other: mix more, at once; and not for ever."""
-    paced = pacing(Exchanges())
-    run(paced, 0.03, 5)
-    usual = paced.decision.blocks
-    (event,) = run(paced, 0.03, 5, 5, distance=0.5)
-    assert event.fields["alarm"] and paced.decision.blocks == 2 * usual
-    assert run(paced, 0.03, 5, 10, distance=0.3) == [] and paced.decision.blocks == 2 * usual
-    run(paced, 0.03, 5, 15, distance=0.2)
-    assert paced.decision.blocks == usual
-
-
-def test_iid_data_need_little_once_models_come_together_again() -> None:
-    """Half as far apart as at the rate's peak, a sixteenth of the exchanges is enough; non-IID data need all."""
-    paces = []
-    for are_alike in (False, True):
-        paced = pacing(Exchanges())
-        run(paced, 0.03, 5, distance=0.3, are_data_alike=are_alike)
-        run(paced, 0.03, 5, 5, distance=0.15, are_data_alike=are_alike)
-        paces.append(paced.decision.blocks / paced.decision.every_steps)
-    assert 1 / 30 < paces[1] / paces[0] < 1 / 15
-    run(paced, 0.03, 5, 10, distance=0.4, are_data_alike=True)
-    assert paced.decision.blocks / paced.decision.every_steps > paces[0] / 2
-
-
-def test_a_peer_that_claims_any_distance_at_most_doubles_the_exchanges() -> None:
-    """With IID data the density grows with a power of the distance, which a bad member can inflate at will."""
-    assert steps_for_the_whole_model(RunSize(4), distance=50.0) == pytest.approx(PACE.ratio / 2, rel=0.1)
-
-
-def steps_for_the_whole_model(size: RunSize, **done: float) -> float:
-    """Of a node with IID data, whose steps are long enough that nothing else limits its exchanges."""
-    paced = pacing(Exchanges(), size)
-    run(paced, 0.03, 5, **{"distance": 0.2, "are_data_alike": True, "guess_loss": 100.0, **done})
-    pace = paced.decision
-    return pace.every_steps / pace.blocks / (PACE.momentum_cost if pace.with_momentum else 1)
-
-
-@pytest.mark.parametrize(
-    ("size", "epoch_steps", "steps"),
-    [
-        (RunSize(4), 300, 300),
-        (RunSize(16), 300, 150),  # twice as many averagings reach everybody
-        (RunSize(4, samples=4 * 32 * 800), 300, 100),  # a short run
-        (RunSize(4), 100_000, 512),
-        (RunSize(4), 5, 27),
-        (RunSize(4), 0, 27),  # a user's own loop
-    ],
-)
-def test_with_iid_data_a_model_reaches_everybody_once_an_epoch(size: RunSize, epoch_steps: int, steps: int) -> None:
-    assert steps_for_the_whole_model(size, epoch_samples=32 * epoch_steps) == pytest.approx(steps, rel=0.1)
-
-
-@pytest.mark.parametrize(("guess_loss", "steps"), [(0.0, 27), (2.0, 27), (4.0, 27), (8.0, 109), (30.0, 470)])
-def test_the_more_is_left_to_learn_the_more_is_exchanged(guess_loss: float, steps: int) -> None:
-    """The loss is 1 here. On CIFAR-10 it stays at half of a guess's, and once an epoch cost 3 points."""
-    found = steps_for_the_whole_model(RunSize(4), epoch_samples=15_000, guess_loss=guess_loss)
-    assert found == pytest.approx(steps, rel=0.1)
-
-
 def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
     """A second is a thousand short steps, with an exchange after every other one."""
     exchanges = Exchanges()
     paced = pacing(exchanges)
     run(paced, 0.001, 0.02)
     assert paced.decision.every_steps == 2
-    exchanges.answered = PACE.cost_known_from
-    run(paced, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * PACE.cost_known_from)
+    exchanges.answered = PACE.memory
+    run(paced, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * PACE.memory)
     assert paced.decision.every_steps == 80
-
-
-def test_long_epochs_are_no_reason_to_exchange_less_while_models_drift_apart() -> None:
-    assert steps_for_the_whole_model(RunSize(4), epoch_samples=10**6, distance=0.45) < 30
-    assert steps_for_the_whole_model(RunSize(4), epoch_samples=10**6, are_data_alike=False) < 30
 
 
 @pytest.mark.parametrize("limit", [{"window_bytes": 40_000.0}, {"cap_bytes_per_s": 50_000.0}])
 def test_exchanges_that_are_cut_down_send_no_more_than_iid_data_need(limit: dict[str, float]) -> None:
     """A narrow window once made exchanges smaller and far more frequent: a short run sent half of its bytes so."""
-    figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, density=0.05)
+    figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, share=0.0025)
     wanted, cut = decide(figures), decide(replace(figures, **limit))
     assert cut.blocks < wanted.blocks
     assert cut.blocks / cut.every_steps <= 1.05 * wanted.blocks / wanted.every_steps
 
 
 def test_long_steps_under_a_cap_begin_no_more_exchanges_than_iid_data_need() -> None:
-    paced = pacing(Exchanges(), RunSize(4), upload_bytes_per_s=12_500.0)
-    run(paced, 0.25, 10, distance=0.2, are_data_alike=True, guess_loss=100.0, epoch_samples=10**6)
+    paced = pacing(Exchanges(), upload_bytes_per_s=12_500.0)
+    run(paced, 0.25, 10, share=0.002)
     pace = paced.decision
     assert pace.by_bytes
     assert max(1, paced._exchanges_in_a_period()) * pace.blocks / pace.every_steps < 1 / 400
 
 
-def test_who_is_always_pulled_the_same_way_exchanges_more() -> None:
+def test_the_pace_follows_the_rules_share_at_once() -> None:
     paced = pacing(Exchanges())
     run(paced, 0.03, 5, distance=0.2)
     usual = paced.decision.blocks
-    run(paced, 0.03, 5, 5, distance=0.2, is_pulled=True)
+    run(paced, 0.03, 0.1, 4.8, share=0.15)
     assert paced.decision.blocks == pytest.approx(3 * usual)
 
 
-def test_members_with_data_of_their_own_spend_more_on_exchanges() -> None:
+def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
     """Their models drift apart between exchanges: two with other classes each once had a mean that knew neither's."""
     periods = []
-    for has_own in (False, True):
-        paced = pacing(Exchanges(), holds_out_own=has_own)
+    for heterogeneity in (0.0, 1.0):
+        paced = pacing(Exchanges())
         paced._cpu_per_exchange_s = 4e-3
-        run(paced, 0.005, 5)
+        run(paced, 0.005, 5, heterogeneity=heterogeneity)
         periods.append(paced.decision.every_steps)
     assert periods[1] < periods[0] / 2
 
@@ -315,8 +247,18 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     while paced.is_wanted:
         paced.on_tried([PickBlocks(begun, PEER, 0.01, False)], 2)
         begun += 1
-    assert begun * 0.01 == pytest.approx(2 / PACE.ratio, abs=0.01), "as much as one exchange of the usual size"
+    assert begun * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "as much as one exchange of the usual size"
     paced.figures = replace(paced.figures, step_s=0.01)
     paced.is_wanted = True
     paced.on_tried([PickBlocks(begun, PEER, 0.01, False)], 2)
     assert not paced.is_wanted, "quick steps set the pace themselves"
+
+
+@pytest.mark.parametrize(("setting", "expected"), [("auto", [2, 5, 8]), ("off", [])])
+def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setting: str, expected: list[int]) -> None:
+    paced, carried = pacing(Exchanges(), has_second_moments=True, average_momentum=setting), []
+    for number in range(9):
+        carries = paced.sends_moments(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
+        paced.on_tried([PickBlocks(number, 0.1, False, carries)], number)
+        carried += [number] * carries
+    assert carried == expected

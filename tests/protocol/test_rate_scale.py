@@ -118,11 +118,11 @@ def test_they_are_dense_only_where_cpu_time_allows() -> None:
             step_s=step_s,
             step_cpu_s=step_s,
             exchange_cpu_s=0.001,
-            density=0.75,
-            density_wanted=DEFAULTS.scaling.density_max,
-            cpu_share=DEFAULTS.scaling.pace.cpu_share,
+            share=0.04,
+            share_wanted=1.0,
+            cpu_share=DEFAULTS.scaling.pace(DEFAULTS.pace).cpu_share,
         )
-        return decide(figures, config=DEFAULTS.scaling.pace).every_steps
+        return decide(figures, config=DEFAULTS.scaling.pace(DEFAULTS.pace)).every_steps
 
     assert every(0.05) == 2 and every(0.0002) > 50
 

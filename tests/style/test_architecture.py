@@ -35,17 +35,17 @@ MAY_IMPORT = {
     "thanks": "identity observe protocol",
     "spec": "backbones data models protocol util",
     "mixing": "codec kernels models protocol.interface rule",
-    "training": "codec data kernels mixing models protocol.interface protocol.exchanging.pacing spec util",
+    "training": "codec data kernels mixing models protocol.interface protocol.exchanging.pacing rule spec util",
     "net": "identity protocol spec util __version__",
     "engine": "net.ledger net.wire observe protocol",
     "runs": "backbones data history models net.ledger observe process protocol spec training util __version__",
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training util",
-    "torch": "kernels live.node_folder loop mixing protocol rule",
+    "torch": "codec kernels live.node_folder loop mixing protocol rule",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
-    "training ui util loop.external_trainer loop.model_sync",
+    "rule training ui util loop.external_trainer loop.model_sync",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
     "training ui util",
     "apps": "",

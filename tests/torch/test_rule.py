@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
 from gossip.codec import Float32  # noqa: E402
+from gossip.codec.projections import Group  # noqa: E402
 from gossip.data.store import Dataset  # noqa: E402
 from gossip.errors import GossipError, SpecError  # noqa: E402
 from gossip.loop.external_trainer import ExternalTrainer  # noqa: E402
@@ -29,6 +30,7 @@ from gossip.torch.swarm import hook_steps  # noqa: E402
 from gossip.training.building import model_of  # noqa: E402
 from gossip.training.trainer import Trainer, learning_rate_at  # noqa: E402
 from gossip.ui.listener import SimulationListener  # noqa: E402
+from tests.rule.exchanges import exchange  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -36,7 +38,26 @@ nn = torch.nn
 
 STEPS, BATCH = 80, 32
 FIRST, SECOND = 18, 32  # units: the trained parameters fill whole blocks, so both trainers have the same vector
-POLICY = PolicyConfig(rule=Rule(codec=Float32()))  # a lattice would turn rounding errors into whole grid steps
+
+
+class InTurn(Rule):
+    """Rounding errors would decide between blocks with equal drift, as all have after Adam's first step."""
+
+    def offer(self, state: Any, drift: np.ndarray) -> np.ndarray:
+        return np.zeros_like(drift)
+
+
+class Unrounded(Group):
+    """Projections in float32: any grid would turn rounding errors into whole steps."""
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self.direction_bytes, self.rounded_bytes = 4 * self.directions, 4 * self.projections
+        self.encode_directions = self.encode_rounded = np.ndarray.tobytes
+        self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
+
+
+POLICY = PolicyConfig(rule=InTurn(codec=Float32()))
 
 
 class Twins:
@@ -78,6 +99,7 @@ class Twins:
 def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
     monkeypatch.setattr("gossip.loop.model_sync.SQUARES_EVERY", 1)
+    monkeypatch.setattr("gossip.rule.low_rank.Group", Unrounded)
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
     labels = np.arange(200, dtype=np.uint16) % 10
     members = [Twins(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
@@ -85,13 +107,12 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
     for step in range(STEPS):
         for member in members:
             member.step()
-        for pair in [each.built_in.replica for each in members], [each.loop.replica for each in members]:
-            ours, theirs = pair[step % 2], pair[1 - step % 2]
-            ours.apply(step, theirs.respond(ours.offer(step, 0.25, skip_in_flight=True))[0])
+        for pair in [each.built_in for each in members], [each.loop for each in members]:
+            exchange(pair[step % 2], pair[1 - step % 2], 0.25, moments=optimizer == "adamw" and step % 3 == 2)
         for member in members:
             member.loop.sync.sync_now()
         rates.append(policy.rate_factor())
-        corrected += policy.controls.renormalisation > 0 and bool(np.any(policy.rule_state.correction))
+        corrected += policy.controls.renormalisation > 0 and policy.controls.rank > 1
     for member in members:
         found = nn.utils.parameters_to_vector(member.model.parameters()).detach().numpy()
         expected = member.built_in.x[: found.size]

@@ -17,6 +17,7 @@ from gossip.models.layout import named_parameters
 from gossip.models.model import Model, build_model
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
+from tests.rule.exchanges import exchange
 
 RECIPE = find_recipe("glyphs")
 LAYERS = resolve_layers(
@@ -51,11 +52,9 @@ def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Train
     one, other = a_trainer(dataset, 1), a_trainer(dataset, 2)
     for step in range(200):
         one.step(), other.step()
-        if with_exchanges and step % 4 == 3:
-            asker, asked = (one, other) if step % 8 == 3 else (other, one)
-            request = asker.replica.offer(step, 1.0, False, with_momentum=True)
-            assert request is not None
-            asker.replica.apply(step, asked.replica.respond(request)[0])
+        if with_exchanges and step % 2:
+            asker, asked = (one, other) if step % 4 == 3 else (other, one)
+            exchange(asker, asked, 0.5)
     return one, other
 
 

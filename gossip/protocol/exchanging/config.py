@@ -29,6 +29,7 @@ class PaceConfig:
     fixed_share: float = 0.25  # fixed CPU time, as a share of the model: measured 0.15 ms + 0.57 ms x blocks
     # The longest period, in steps, at which a scaled learning rate has momentum averaged: it covers about ten steps.
     momentum_steps_max: int = 4
+    slow_periods: float = 4  # a peer that takes longer to answer is chosen less often: it keeps our blocks in flight
     capped_exchange_s: float = 0.2  # of an upload cap for one exchange; longer makes bursts, shorter more headers
     change_min: float = 1.3  # the pace changes only by this factor or more; lower follows noise, and fills the log
     reassess_s: float = 1.0  # between two decisions, unless the rule asks for another share; longer reacts later

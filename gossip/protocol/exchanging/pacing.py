@@ -221,7 +221,7 @@ class Pacing:
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
             return 1.0
-        return max(WEIGHT_MIN, min(1.0, OPEN_MAX * self.every_s / round_trip_s))
+        return max(WEIGHT_MIN, min(1.0, self._config.slow_periods * self.every_s / round_trip_s))
 
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
         """Takes the effects of an attempt to begin an exchange; the next attempt follows a later report of the trainer.

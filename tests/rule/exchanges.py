@@ -1,0 +1,33 @@
+"""Whole exchanges between two trainers, as bytes, without a node or a network."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import Header, PayloadKind
+from gossip.training.effect_stages import EffectStages, ends_here
+
+
+def carried_out(trainer: Any, effect: ev.Effect) -> Any:
+    value = None
+    for stage in EffectStages(trainer).chain(effect):
+        if ends_here(value := stage.work(value)):
+            break
+    return value
+
+
+def offer(trainer: Any, share: float, moments: bool = False, projections: bool = True) -> bytes:
+    return carried_out(trainer, ev.PickBlocks(1, share, True, moments, 4, projections, True)).body
+
+
+def respond(trainer: Any, body: bytes) -> Any:
+    return carried_out(trainer, ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body))
+
+
+def apply(trainer: Any, body: bytes) -> Any:
+    return carried_out(trainer, ev.Apply(b"j", Header(PayloadKind.ANSWER, 0, 1, 0), body))
+
+
+def exchange(ours: Any, theirs: Any, share: float, moments: bool = False) -> None:
+    assert isinstance(apply(ours, respond(theirs, offer(ours, share, moments)).body), ev.Mixed)

@@ -1,0 +1,90 @@
+"""What a member measures in its updates, and what the rule makes of that."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.rule import Layout, Rule, State
+
+BLOCKS, RULE = 16, Rule()
+
+
+def after(steady: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
+    """Every fifth step mixes the whole model. An update is noise, plus so many times a fixed direction."""
+    draw, state = np.random.default_rng(1), state or RULE.init(Layout(BLOCKS, is_adam=True))
+    x, direction = draw.standard_normal((2, BLOCKS, BLOCK), np.float32)
+    for step in range(steps):
+        x += draw.standard_normal(x.shape, np.float32)
+        RULE.step(state, x, 1)
+        if step % 5 == 0:
+            update = size * (steady * direction + draw.standard_normal(x.shape, np.float32))
+            RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), update)
+    return state
+
+
+@pytest.mark.parametrize("progress", [0.0, 0.5, 0.99])
+def test_noise_leaves_the_optimizer_and_the_normalisation_alone(progress: float) -> None:
+    controls = RULE.controls(after(0.0), progress)
+    assert (controls.heterogeneity, controls.rate, controls.renormalisation, controls.rank) == (0.0, 1.0, 0.0, 1)
+
+
+def test_everything_grows_with_the_steady_part_and_nothing_jumps() -> None:
+    found = [RULE.controls(after(steady / 50), 0.5) for steady in range(30)]
+    for name, most in ("share", RULE.share_max), ("rate", RULE.adam_rate), ("renormalisation", 1.0):
+        values = np.array([getattr(each, name) for each in found]) / most
+        assert values[0] < 0.3 and values[-1] == 1.0 and -0.01 < np.diff(values).min() <= np.diff(values).max() < 0.15
+
+
+def test_corrections_fade_when_the_unusual_member_has_left() -> None:
+    assert RULE.heterogeneity(after(0.0, state=after(1.0))) == 0.0
+
+
+def test_the_tiny_updates_at_the_end_of_a_schedule_change_no_conclusion() -> None:
+    assert RULE.heterogeneity(after(0.0, 100, after(1.0), size=0.01)) == 1.0
+
+
+def test_a_run_four_times_as_long_ends_with_half_the_share() -> None:
+    short, long = (RULE.controls(after(0.0, steps), 0.5).share for steps in (200, 800))
+    assert long / short == pytest.approx(0.5, rel=0.1)
+
+
+def test_a_member_that_is_cut_off_returns_to_its_own_rate() -> None:
+    state = after(1.0)
+    RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 10)
+    RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 200)
+    assert RULE.controls(state, 0.5).rate == 1.0
+
+
+def test_each_correction_can_be_switched_off() -> None:
+    state, plain = after(1.0), Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0)
+    assert RULE.controls(state, 0.95).rate == pytest.approx(RULE.adam_rate / 5)
+    found = plain.controls(state, 0.95)
+    assert (found.rate, found.rank, found.renormalisation, found.second_moments) == (1.0, 0, 0.0, 0.0)
+    assert Rule(momentum_decay=0).weights(0, 0)[1] == 0.0
+
+
+@pytest.mark.parametrize(
+    "given",
+    [{"rank": -1}, {"share_max": 0}, {"annealing": "no"}, {"adam_rate": np.nan}, {"name": "a b"}, {"codec": "float32"}],
+)
+def test_a_wrong_setting_is_named(given: dict) -> None:
+    with pytest.raises(SpecError, match=rf"Rule\({next(iter(given))}=.*expected"):
+        Rule(**given)
+
+
+def test_the_layout_knows_each_untrained_value() -> None:
+    spans, expected = [slice(3, 9), slice(200, 800), slice(800, 801), slice(1024, 1280)], np.ones(6 * BLOCK, bool)
+    for span in spans:
+        expected[span] = False
+    assert np.array_equal(Layout(6, spans).trained(slice(None)).ravel(), expected)
+
+
+def test_the_manual_gives_every_setting_with_its_default() -> None:
+    page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
+    assert not [each.name for each in fields(Rule)[2:] if f"| `{each.name}` | {each.default} |" not in page]

@@ -1,0 +1,136 @@
+"""Low-rank averaging and factored second moments, from one replica's arrays through bytes to another's."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from gossip.codec import Float32
+from gossip.codec.projections import PARAMETERS_MAX, Group, Tensor, attach, detach
+from gossip.kernels import low_rank as kernels
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.replica import Replica
+from gossip.protocol.interface import events as ev
+from gossip.rule import Rule
+from gossip.rule.low_rank import LowRank
+from gossip.spec.sections import TrainSpec
+from gossip.training.optimizer import Optimizer
+from tests.rule.exchanges import apply, exchange, offer, respond
+
+ROWS, COLUMNS = 64, 99
+SIZE, ONE_BLOCK = ROWS * (COLUMNS + 1), 0.01
+TENSORS = [Tensor(0, ROWS, COLUMNS), Tensor(ROWS * COLUMNS, ROWS, 1)]
+norm = np.linalg.norm
+
+
+def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
+    """After one step. All members' gradients have the same inputs, and their own errors at the outputs."""
+    x, segments = np.ones(SIZE, np.float32), np.array([(0, trained, TRAINED)], SEGMENT)
+    state = Optimizer(TrainSpec(optimizer=optimizer, weight_decay=0.0), segments, SIZE)
+    given = {"shares_momentum": optimizer == "sgd", "config": PolicyConfig(rule=Rule(codec=Float32()))}
+    replica = Replica(x, state, Frozen(segments, SIZE), seed=seed, tensors=TENSORS, **given)
+    errors = np.random.default_rng(seed).standard_normal(ROWS)
+    state.step(x, np.append(np.outer(errors, np.linspace(1, 2, COLUMNS)), errors).astype(np.float32), 0.01)
+    return SimpleNamespace(replica=replica, x=x, **state.arrays)
+
+
+def test_the_kernels_are_matrix_products() -> None:
+    draw, shapes = np.random.default_rng(1), Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
+    x, q, p = (draw.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
+    np.testing.assert_allclose(kernels.power_step(shapes, x.ravel(), q.ravel()), (q @ x.T @ x).ravel(), atol=1e-4)
+    q[2] = q[0] - q[1]
+    kernels.orthonormalise(shapes, q.ravel())
+    np.testing.assert_allclose(q @ q.T, np.diag([1, 1, 0]), atol=1e-5)
+    kernels.project(shapes, x.ravel(), q.ravel(), p.ravel())
+    expected = x + x @ q.T @ q
+    kernels.add_product(shapes, x.ravel(), q.ravel(), p.ravel())
+    np.testing.assert_allclose(x, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["x", "momentum"])
+def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str) -> None:
+    i, j = member(1), member(2)
+    ours, theirs = getattr(i, name), getattr(j, name)
+    total, apart = ours + theirs, norm(ours - theirs)
+    exchange(i, j, ONE_BLOCK)
+    assert norm(ours - theirs) < 0.4 * apart
+    np.testing.assert_allclose(ours + theirs, total, atol=1e-5)
+
+
+def test_what_the_blocks_have_averaged_is_not_averaged_again() -> None:
+    i, j = member(1), member(2)
+    exchange(i, j, 1.0)
+    np.testing.assert_allclose(i.x, j.x, atol=1e-5)
+
+
+def test_a_frozen_tensor_stays() -> None:
+    i, j = (member(seed, trained=ROWS * COLUMNS) for seed in (1, 2))
+    i.x[-ROWS:] = 5.0
+    exchange(i, j, ONE_BLOCK)
+    assert (i.x[-ROWS:] == 5.0).all() and (j.x[-ROWS:] == 1.0).all()
+
+
+def test_false_projections_move_no_further_than_the_blocks_suggest() -> None:
+    liar, j = member(1), member(2)
+    liar.x *= 1000
+    liar.momentum *= 1000
+    before, momentum = j.x.copy(), norm(j.momentum)
+    respond(j, attach(detach(offer(liar, ONE_BLOCK))[0], offer(member(1), ONE_BLOCK, projections=False)))
+    assert norm(j.x - before) < 2 * norm(member(1).x - before) and norm(j.momentum) < 1.01 * momentum
+
+
+def test_second_moments_meet_whatever_the_scale_of_each_loss() -> None:
+    i, j = member(1, "adamw"), member(2, "adamw")
+    j.square *= 1e4
+    ours, theirs = i.square[:-ROWS], j.square[:-ROWS]
+    means = ours.mean(), theirs.mean()
+    exchange(i, j, ONE_BLOCK, moments=True)
+    assert (ours.mean(), theirs.mean()) == pytest.approx(means, rel=1e-3)
+    np.testing.assert_allclose(ours / means[0], theirs / means[1], rtol=0.15)
+
+
+@pytest.mark.parametrize("optimizers", [("sgd", "adamw"), ("adamw", "sgd")])
+def test_members_with_other_optimizers_average_only_their_models(optimizers: tuple[str, str]) -> None:
+    i, j = (member(seed, name) for seed, name in enumerate(optimizers))
+    moments = [each.square if hasattr(each, "square") else each.momentum for each in (i, j)]
+    before, apart = np.array(moments), norm(i.x - j.x)
+    exchange(i, j, ONE_BLOCK, moments=optimizers[0] == "adamw")
+    assert np.array_equal(moments, before) and norm(i.x - j.x) < 0.7 * apart
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+@pytest.mark.parametrize("is_answer", [False, True])
+def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: bool) -> None:
+    draw, refused = np.random.default_rng(1), 0
+    for number in range(40):
+        i, j = member(1, optimizer), member(2, optimizer)
+        body = offer(i, ONE_BLOCK, moments=optimizer == "adamw")
+        data, blocks = detach(respond(j, body).body if is_answer else body)
+        at = number if number < 14 else draw.integers(1, len(data) - 8)
+        data = data[:at] if number > 30 else data[:at] + draw.bytes(8) + data[at + 8 :]
+        victim, act = (i, apply) if is_answer else (j, respond)
+        before = victim.x.copy()
+        is_refused = isinstance(act(victim, attach(data, blocks)), ev.PayloadUnreadable)
+        refused += is_refused
+        assert norm(victim.x - before) <= (0.0 if is_refused else 3.0), number
+        assert all(np.isfinite(each).all() for each in victim.replica.arrays().values()), number
+    assert 0 < refused < 40
+
+
+def test_projections_that_were_not_asked_for_are_refused() -> None:
+    i = member(1)
+    offer(i, ONE_BLOCK, projections=False)
+    assert "had none" in apply(i, respond(member(2), offer(member(1), ONE_BLOCK)).body).reason
+
+
+def test_tensors_take_turns_and_one_that_is_too_large_is_left_out() -> None:
+    tensors = [*TENSORS, Tensor(SIZE, 4096, 2048), Tensor(SIZE + 2 * PARAMETERS_MAX, 8, 1)]
+    low_rank = LowRank(tensors, 1)
+    groups = [low_rank.next_group(2, 10**6) for _ in range(4)]
+    assert [each and each.key for each in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
+    assert not low_rank.fits_all(2)
