@@ -12,12 +12,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.projections import RANK_MAX
+from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
 from gossip.protocol.interface.events import NON_IID_FROM
-from gossip.rule import Layout
+from gossip.rule import Controls, Layout
 
 # Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
 # (all 0 in the last rounds of a run) the oldest is offered first.
@@ -58,7 +60,7 @@ class ExchangePolicy(Policy):
         # Low-rank updates have other lengths and effects than those of blocks, so they are compared among themselves.
         self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
         self.rule_state = self._rule.init(layout)
-        self.controls = self._rule.controls(self.rule_state, 0.0)  # of the next step
+        self.controls = self._controls_at(0.0)  # of the next step
         self.steps, self._is_paused = 0, False
 
     # -- For the mixer -------------------------------------------------------------------------------
@@ -66,8 +68,10 @@ class ExchangePolicy(Policy):
     def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
         if self._is_paused:  # the final averaging must reach every block, whatever the rule prefers
             return super().scores(drift, ages)
-        scores = self._rule.offer(self.rule_state, np.maximum(drift, 0.0))
-        return super().scores(np.asarray(scores, np.float32), ages)
+        scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
+        if scores.shape != drift.shape or not scores.min() >= 0.0:
+            raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
+        return super().scores(scores, ages)
 
     def share_of(self, update: Update) -> float:
         return self.trust.share_of(update) if self.config.trust.enabled else 1.0
@@ -102,8 +106,17 @@ class ExchangePolicy(Policy):
         """The optimizer has made so many more steps: the rule may change x, and renews `controls`."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
-        self.controls = self._rule.controls(self.rule_state, min(1.0, progress))
+        self.controls = self._controls_at(min(1.0, progress))
         self.range_kept = self.controls.range_kept
+
+    def _controls_at(self, progress: float) -> Controls:
+        found = self._rule.controls(self.rule_state, progress)
+        if not (isinstance(found, Controls) and found.share > 0 and found.rate >= 0 and 0 <= found.rank <= RANK_MAX):
+            raise SpecError(
+                f"{type(self._rule).__name__}.controls returned {found!r}: expected Controls with a share above 0, a "
+                f"rate of 0 or more, and a rank from 0 to {RANK_MAX}"
+            )
+        return found
 
     def rate_factor(self, scale: float = 1.0) -> float:
         """On the next step's learning rate. scale: of `train.scaling`; where both raise the rate, the larger counts."""
@@ -168,4 +181,4 @@ class ExchangePolicy(Policy):
         if "low_rank_trust" in state:
             self._low_rank_trust.restore(state["low_rank_trust"])
         self.rule_state.measured.persistence = float(state.get("persistence", 0.0))
-        self.controls = self._rule.controls(self.rule_state, 0.0)
+        self.controls = self._controls_at(0.0)

@@ -30,7 +30,7 @@ from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.rule import Layout
-from gossip.rule.low_rank import Projections
+from gossip.rule.low_rank import MODEL_MAX, Projections
 
 Vector = NDArray[np.float32]
 
@@ -81,6 +81,7 @@ class Replica:
         self.x, self.frozen, self.rule = x, frozen, config.rule
         statistics = [span for both in running_variances for span in both]
         untrained, exchanged = [*statistics, *buffers, *frozen.spans], frozen.exchanged // BLOCK
+        tensors = tensors if x.size <= MODEL_MAX else ()
         tensors = [each for each in tensors if not any(span.start <= each.start < span.stop for span in frozen.spans)]
         layout = Layout(
             x.size // BLOCK, untrained, tensors=tensors, exchanged=exchanged, is_adam=optimizer.has_second_moments

@@ -74,10 +74,10 @@ class Disagreement:
         self._period = self._steps * self._exchanged / self._mixed
         if travelled > 0.0:
             self.spread = length / math.sqrt(self._steps) / travelled
-        if length * older > 0.0:
+        if 0.0 < length * older < math.inf:
             # Weighted by length: as the learning rate falls to 0, updates say less and less about the data.
             self._evidence = (1 - self._weight) * self._evidence + length * length
-            cosine = float(np.sum(self._current * self._older, dtype=np.float64)) / (length * older)
+            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (length * older)
             self.persistence += length * length / self._evidence * (cosine - self.persistence)
         self._older += np.float32(self._weight) * (self._previous - self._older)
         self._previous, self._current = self._current, np.zeros_like(self._current)

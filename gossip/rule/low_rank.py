@@ -28,6 +28,8 @@ from gossip.codec.projections import BYTES_MAX, HEADER, PARAMETERS_MAX, Group, T
 from gossip.kernels import low_rank as kernels
 from gossip.rule.layout import Floats
 
+# Parameters of a model that is averaged this way. In a larger one a tensor's turn comes hardly sooner than a block's.
+MODEL_MAX = 4 * PARAMETERS_MAX
 ROUNDING = 1.05  # an update that is cut to its bound may be this much longer in 8 bits
 
 

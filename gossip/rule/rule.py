@@ -16,7 +16,8 @@ The rule keeps nothing per parameter. At h = 0 it leaves the learning rate and t
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, fields
+from inspect import ismemberdescriptor
 from numbers import Real
 from typing import NamedTuple
 
@@ -139,6 +140,10 @@ class Rule:
         """x was replaced, or updates were taken back: a rule of your own forgets what belongs to the earlier x."""
 
     def __post_init__(self) -> None:
+        for each in fields(self):  # a plain attribute of a subclass would lose against the field's default
+            if (own := getattr(type(self), each.name, MISSING)) is not each.default and not ismemberdescriptor(own):
+                kind = type(self).__name__
+                raise SpecError(f"class {kind} sets {each.name}: expected it as {kind}({each.name}={own!r})")
         if not is_rule_name(self.name):
             raise SpecError(f"Rule(name={self.name!r}): expected {RULE_NAME_FORM}")
         if not isinstance(self.codec, Codec):

@@ -10,6 +10,8 @@ import pytest
 
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.policy import ExchangePolicy
 from gossip.rule import Layout, Rule, State
 
 BLOCKS, RULE = 16, Rule()
@@ -88,3 +90,18 @@ def test_the_layout_knows_each_untrained_value() -> None:
 def test_the_manual_gives_every_setting_with_its_default() -> None:
     page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
     assert not [each.name for each in fields(Rule)[2:] if f"| `{each.name}` | {each.default} |" not in page]
+
+
+@pytest.mark.parametrize("wrong", [{"name": "mine"}, {"controls": lambda *_: None}, {"offer": lambda *_: [1.0]}])
+def test_a_mistake_in_a_subclass_is_named(wrong: dict) -> None:
+    with pytest.raises(SpecError, match=rf"Mine.*{next(iter(wrong))}.*expected"):
+        policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), wrong)()))
+        policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32))
+
+
+@pytest.mark.slow
+def test_the_rule_in_the_manual_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page, names = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8"), {}
+    monkeypatch.chdir(tmp_path)
+    exec(page.split("```python")[1].split("```")[0], names)
+    assert names["run"].result["accuracy_mean"] > 0.7

@@ -88,7 +88,7 @@ def plan(
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
     }
     disk["data"] = disk["data"] or data  # as it is in memory
-    # Nodes exchange less on IID data, once loss and learning rate fall: protocol/exchanging/density.py.
+    # Nodes exchange less on IID data, once loss and learning rate fall: rule/rule.py.
     slows_down = experiment.exchange.every_steps == "auto" and experiment.partition.kind == "iid"
     disk["total"] = disk["data"] + disk["checkpoints"] + disk["model"] + disk["events_max"]
     return {
