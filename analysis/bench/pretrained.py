@@ -133,7 +133,9 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
         for number, name in enumerate(MEMBERS):
             own = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
             trainers[name] = Trainer(spec, seed, model, own, np.arange(len(own.train_labels)), order_seed=number)
-        swarm = SimSwarm(seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="off"))
+        swarm = SimSwarm(
+            seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="auto")
+        )
         swarm.is_checked = False
 
         def workers(machine: Machine) -> InlineWorkers:

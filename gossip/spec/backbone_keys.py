@@ -84,6 +84,7 @@ def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str,
     from gossip.spec.head import suggested_head
 
     head = suggested_head(features, shards)
+    head["exchange"]["momentum"] = "off"  # a file must keep the hash it had in version 0.4.0, for its runs to resume
     head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in ENDS}
     return table | {section: values for section, values in head.items() if section != "data"}
 

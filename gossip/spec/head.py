@@ -46,7 +46,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     return {
         "model": {"backbone": recipe.backbone, "backbone_sha256": recipe.backbone_sha256, "layers": ["dense classes"]},
         "train": train | ({"steps_per_s": STEPS_PER_S} if nodes > 1 else {}),
-        "exchange": {"every_steps": every_steps, "blocks": 1.0, "momentum": "off"},
+        "exchange": {"every_steps": every_steps, "blocks": 1.0},
     }
 
 

@@ -44,7 +44,7 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     )
     shards = [np.flatnonzero(data.train_labels % MEMBERS == number) for number in range(MEMBERS)]
     trainers = [Trainer(spec, 1, model, data, shard, order_seed=number) for number, shard in enumerate(shards)]
-    swarm = SimSwarm(1, replace(settings, fragments=trainers[0].replica.fragments, average_momentum="off"))
+    swarm = SimSwarm(1, replace(settings, fragments=trainers[0].replica.fragments, average_momentum="auto"))
 
     def workers(machine: Machine) -> InlineWorkers:
         return InlineWorkers(swarm.world, machine, trainers[int(machine.name)], every_steps)
@@ -72,7 +72,8 @@ def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
         own = np.flatnonzero(np.isin(labels[:80], classes))
         data = Dataset(rows[own], labels[own], rows[own], labels[own], is_own=True)
         trainers.append(Trainer(spec, 1, model, data, np.arange(len(own)), order_seed=number))
-    swarm = SimSwarm(1, SwarmSettings(time_s=20.0, holds_out_own=True, every_steps=2, blocks=1.0, fragments=1))
+    settings = SwarmSettings(time_s=20.0, holds_out_own=True, every_steps=2, blocks=1.0, fragments=1)
+    swarm = SimSwarm(1, replace(settings, average_momentum="auto"))
     swarm.is_checked = False
 
     def workers(machine: Machine) -> InlineWorkers:

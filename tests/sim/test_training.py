@@ -159,9 +159,9 @@ def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
 
 @pytest.mark.slow
 def test_momentum_travels_through_whole_nodes() -> None:
-    """With a short period, "auto" averages it while there are steps to come, and not in the last rounds."""
+    """With "on", nodes average it while there are steps to come, and not in the last rounds."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
-    play = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="auto")
+    play = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
         play.add(name, shard, ("a",) if shard else ())
     play.swarm.run(0.5)  # a first offer that is lost would hold its slot for the whole 3 s
@@ -174,7 +174,8 @@ def test_momentum_travels_through_whole_nodes() -> None:
         trained = [fields for before, fields in mixed if before]
         in_time = [fields for fields in trained if not fields["late"]]
         readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in in_time)
-        assert sum(fields["momentum_mixed"] for fields in in_time) > 0.9 * readable > 0
+        # Not in blocks whose momentum is many times the other side's.
+        assert sum(fields["momentum_mixed"] for fields in in_time) > 0.8 * readable > 0
         assert not any(fields["momentum_mixed"] for fields in trained if fields["late"])
         last += [fields for before, fields in mixed if not before]
     assert last and not any(fields["momentum_mixed"] for fields in last)
@@ -189,11 +190,16 @@ def test_frozen_layers_stay_what_all_began_with_and_cost_nothing() -> None:
     all there is, are played too.
     """
     network = NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.1)
-    play = TrainingSwarm(5, "iid", network, freeze=("0.*",))
+    play = TrainingSwarm(5, "iid", replace(network, loss=0.0), freeze=("0.*",))
     for shard, name in enumerate("abc"):
         play.add(name, shard, ("a",) if shard else ())
+    play.swarm.run(1.0)  # a few lost fragments would keep a node joining for the whole run
+    play.swarm.network.model = network
     assert play.swarm.run(600, lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5)
+    play.swarm.network.model = replace(network, loss=0.0)
     play.add("late", 3, ("b",))
+    play.swarm.run(1.0)
+    play.swarm.network.model = network
     assert play.swarm.run(600, lambda: not play.swarm.alive())
     model = play.trainers["a"].model
     end, start = model.layout["0.dense.bias"].end, model.init(play.seed)
