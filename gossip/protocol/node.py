@@ -409,9 +409,13 @@ class Node:
         )
 
     def _last_bits(self) -> int:
-        """Per parameter in the final averaging. Non-IID data leave wide ranges, so a small model gets more."""
+        """Per parameter in the final averaging. A small model gets more where ranges may still be wide.
+
+        They are with non-IID data, and in a user's loop, whose learning rate need not fall.
+        """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
-        return FINE_BITS if self.life.done.is_non_iid and is_small else self.settings.last_bits
+        are_wide = self.life.done.is_non_iid or self.settings.has_own_optimizer
+        return FINE_BITS if are_wide and is_small else self.settings.last_bits
 
     def _has_like_optimizer(self, peer: bytes) -> bool:
         """Does `peer` average the same of its optimizer as we do? Where members have their own, its status says so."""

@@ -98,7 +98,11 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
         key = events("older", "started")[0]["key"]
         only_older = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
         start("last", new, replace(older_ticket, seeds=only_older).text())
-        wait_until(lambda: all(len(averaged_second_moments_with(name)) == 2 for name in members))
+        # With the older member they travel in blocks, which events count. The new ones send each other factors.
+        wait_until(
+            lambda: [len(averaged_second_moments_with(name)) for name in ("older", "first", "last")] == [2, 1, 1]
+        )
+        wait_until(lambda: all(len({each["peer"] for each in events(name, "exchange_mixed")}) == 2 for name in members))
 
         for environment, folder in ((old, "first"), (new, "older")):
             nodes = json.loads(command(environment, "status", folder, "--json"))["nodes"]
