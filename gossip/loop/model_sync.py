@@ -118,7 +118,7 @@ class ModelSync:
         self._begun_at = self._ruled_at = steps  # when the current sync began; that the rule has seen
         self._oldest_at = self._synced_at = steps  # when the last complete sync began, and ended
         self._pending: list[Mirror] = []  # of the current sync; the model is taken last, so it is the least stale
-        self._syncs = self._syncs_with_peers = 0
+        self._syncs = self._syncs_with_peers = self._exchanges_synced = 0
         self._credit_s = self._cost_s = 0.0  # what syncing may take now, and what it usually takes after a step
         self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
         self._is_awaited = self._has_left = False
@@ -174,9 +174,9 @@ class ModelSync:
         return self.may_step.is_set()
 
     def sync_now(self, *, takes_x: bool = False) -> None:
-        """Make a complete sync, whatever the budget. takes_x: x replaces the model, as the members' final mean does."""
+        """Make a complete sync, whatever the budget. takes_x: x replaces the model, if it is a final mean."""
         with self.lock:
-            self.is_received |= takes_x
+            self.is_received |= takes_x and self.replica.mixer.exchanges > self._exchanges_synced
             self._sync_all()
 
     def sync_if_awaited(self) -> None:
@@ -253,7 +253,7 @@ class ModelSync:
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
-        self._syncs += 1
+        self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.mixer.exchanges
         self._syncs_with_peers += not self.is_alone
         self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self._clock()
         if self.is_small and with_rule:

@@ -245,7 +245,7 @@ class BackgroundNode:
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
-        self.progress = node.progress.fraction
+        self.progress = node.progress.fraction_with(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.life.settling.has_begun

@@ -142,7 +142,7 @@ class Mixer:
         """
         self._survey(x)
         # At least 0: a checkpoint writes a large array some exchanges later than their count.
-        ages = np.maximum(self._exchanges() - self._mixed_in, 0)
+        ages = np.maximum(self.exchanges - self._mixed_in, 0)
         score = self.policy.scores(self._drift, ages)
         is_open = (self._drift >= 0.0) & ~self.frozen.blocks
         if skip_in_flight:
@@ -358,12 +358,12 @@ class Mixer:
     ) -> MixStatistics:
         """mixed: the blocks that did not fail, and those `taken`."""
         offered, failures, refusals = applied.failed.size, applied.failures - len(taken), applied.refusals
-        self._mixed_in[mixed], self._drift[mixed] = self._exchanges(), 0.0
+        self._mixed_in[mixed], self._drift[mixed] = self.exchanges, 0.0
         self._blocks_mixed += offered - failures
         self._blocks_failed += failures
         self._blocks_refused += refusals
         self._momentum_mixed += momentum_mixed
-        self._failed_share += _rate(self._exchanges()) * (failures / offered - self._failed_share)
+        self._failed_share += _rate(self.exchanges) * (failures / offered - self._failed_share)
         coordinates = max(1, offered - failures) * BLOCK
         return MixStatistics(
             blocks=offered,
@@ -375,7 +375,8 @@ class Mixer:
             taken=taken,
         )
 
-    def _exchanges(self) -> int:
+    @property
+    def exchanges(self) -> int:
         return self._answers + self._applied
 
 

@@ -75,6 +75,26 @@ def test_two_loops_meet_in_the_middle(tmp_path: Path) -> None:
     assert np.abs(weights[0].w - weights[1].w).max() < 0.1, "the last thing they did was to average"
 
 
+def test_progress_does_not_run_ahead_of_a_loop_that_stalls(tmp_path: Path) -> None:
+    """A schedule that follows the progress would skip steps."""
+    with LoopMember(model(weights := Weights()), options(tmp_path / "a"), 1_000, "a") as member:
+        for _ in range(300):
+            step(member, weights, 1.0)
+        for _ in range(5):
+            time.sleep(0.05)  # the loop evaluates
+            member._node.recount()
+            assert member.progress == pytest.approx(0.3)
+
+
+def test_a_loop_alone_keeps_its_last_steps_however_late_it_leaves(tmp_path: Path) -> None:
+    with LoopMember(model(weights := Weights()), options(tmp_path / "a"), 20, "a") as member:
+        for _ in range(20):
+            weights.w += 1.0
+            member.step()
+        assert member._node.has_ended.wait(30.0)
+    assert (weights.w == 20.0).all()
+
+
 def steps_made(members: list[LoopMember], steps_s: list[float], steps: int) -> list[int]:
     """How many steps each made of the `steps` of all, where one takes so long. Checks the progress that they read."""
     made, off = [0] * len(members), [0.0]

@@ -44,6 +44,7 @@ class SwarmClock:
         self._others = Contributions(membership)
         self._samples = 0.0
         self._reported = 0.0  # the same without those that our trainer has probably made since its last report
+        self._own_reported = 0  # our own count when `_reported` was computed
         self._run_s = 0.0
         self._offset = 0.0  # of the sum: what was done before our clock began to count
         self._correction = 0.0  # of the sum, by the median, so far
@@ -65,6 +66,10 @@ class SwarmClock:
     @property
     def samples(self) -> float:
         return self._samples
+
+    def samples_with(self, own_samples: int) -> float:
+        """Returns `samples` for a caller that knows our own count, so that it need not be estimated."""
+        return self._reported + own_samples - self._own_reported if self.has_begun else self._samples
 
     def has_reached(self, samples: int) -> bool:
         """Have so many been trained on? Our own count only once they are reported: the trainer may have stalled."""
@@ -150,7 +155,8 @@ class SwarmClock:
             self._others.run_s = self._run_s
             self._others.begin(now)
         self._offset, self._reported = self._samples - self._others.samples, self._samples
-        self._correction, self._own_base = 0.0, self._speed.samples
+        self._correction = 0.0
+        self._own_base = self._own_reported = self._speed.samples
 
     def _correct_start(self, now: float) -> None:
         """Sets a newcomer's clock anew where it began with the reports of one or two members and others differ."""
@@ -236,7 +242,7 @@ class SwarmClock:
         done = swarm_per_s * elapsed_s
         correction = _correction_to(here, median, DEAD_BAND_S * swarm_per_s + self._under_way(trained), done)
         self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
-        reported = self._offset + self._correction + total
+        reported, self._own_reported = self._offset + self._correction + total, self._speed.samples
         self._reported, self._samples = max(self._reported, reported), max(self._samples, reported + guess)
 
     def _read(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:

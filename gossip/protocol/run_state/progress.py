@@ -59,6 +59,10 @@ class RunProgress:
         """0 at the start, 1 at the end. An estimate: where our trainer has stalled, its last steps are made at 1."""
         return self.share(self.reading)
 
+    def fraction_with(self, own_samples: int) -> float:
+        """Returns `fraction` by our trainer's present count. It is exact for a member that is alone."""
+        return self.share((self._clock.samples_with(own_samples), self._clock.run_s))
+
     @property
     def training_members(self) -> int:
         """How many members train now, counting this node as one of them."""
