@@ -54,7 +54,6 @@ WITHOUT = {
     "adam-rate": Rule(adam_rate=1),
     "renormalisation": Rule(renormalisation=False),
     "annealing": Rule(annealing=0),
-    "range-kept": Rule(range_kept=0),
     "largest-drift": OldestFirst(),
     "spread": Rule(share_per_spread=10_000),
 }

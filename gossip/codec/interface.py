@@ -125,8 +125,8 @@ class Coder(ABC):
         """Blocks that are offered before all others, to be replaced by a peer's."""
         return np.zeros(0, np.int64)
 
-    def on_followed(self, blocks: Blocks, applied: Applied, share: float, range_kept: float) -> None:  # noqa: B027
-        """The policy has let this share of an update stay. range_kept: as in `Policy`."""
+    def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:  # noqa: B027
+        """The policy has let this share of an update stay."""
 
     def finish(self, x: Vector, offered: Any, answer: Any, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         """End an exchange that we began. Returns the lost blocks that were replaced by the peer's."""

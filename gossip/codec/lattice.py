@@ -101,12 +101,10 @@ class LatticeCoder(Coder):
         by = displacement(offered.range_codes, offered.bits, -1)
         return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)
 
-    def on_followed(self, blocks: Blocks, applied: Applied, share: float, range_kept: float) -> None:
+    def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
         before, _ = applied.notes
         if share < 1.0:  # otherwise the next update could be that much longer
             self.ranges[blocks] = before + np.float32(share) * (self.ranges[blocks] - before)
-        if range_kept:
-            self.ranges[blocks] = np.maximum(self.ranges[blocks], np.float32(range_kept) * before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         if not np.count_nonzero(answer.failed):  # so none was asked for

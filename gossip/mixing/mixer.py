@@ -255,7 +255,7 @@ class Mixer:
         self.variances.widen(x)
         if has_changed and not self.policy.accepts(update, x, self.ref):
             levels[:] = share = 0
-        self.coder.on_followed(blocks, applied, share, self.policy.range_kept)
+        self.coder.on_followed(blocks, applied, share)
         return update, share
 
     def give_up(self, blocks: np.ndarray) -> None:

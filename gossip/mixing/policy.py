@@ -29,8 +29,6 @@ AGE_SCORE = np.float32(1e-30)
 class Policy:
     """What a mixer asks of its policy. These answers are plain gossip averaging: every peer is followed in full."""
 
-    range_kept = 0.0  # the least share of a block's range that an exchange leaves
-
     def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
         """A new float32[blocks], not negative where `drift` is not: the blocks with the highest scores are offered.
 
@@ -107,7 +105,6 @@ class ExchangePolicy(Policy):
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self.controls = self._controls_at(min(1.0, progress))
-        self.range_kept = self.controls.range_kept
 
     def _controls_at(self, progress: float) -> Controls:
         found = self._rule.controls(self.rule_state, progress)
@@ -158,8 +155,8 @@ class ExchangePolicy(Policy):
         self._is_paused = False
 
     def on_pause(self) -> None:
-        """No steps follow, so ranges may shrink as fast as the models meet."""
-        self.range_kept, self._is_paused = 0.0, True
+        """No steps follow, so updates say nothing about the data."""
+        self._is_paused = True
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 

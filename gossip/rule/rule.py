@@ -47,7 +47,6 @@ class Controls(NamedTuple):
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
     second_moments: float = 0.0  # the share of offers that carry Adam's second moments
-    range_kept: float = 0.0  # the least share of a block's range that an exchange leaves, for the lattice codec
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,8 +63,8 @@ class Rule:
     # The measurement. A window covers the memory of momentum, and IID members stay below the lower persistence.
     window_steps: int = 10
     memory_windows: float = 4.0
-    persistence_iid: float = 0.15
-    persistence_full: float = 0.4
+    persistence_iid: float = 0.1
+    persistence_full: float = 0.3
 
     # The share of the model to offer per step. Bytes are in proportion to it.
     share_per_spread: float = 0.25
@@ -84,7 +83,6 @@ class Rule:
 
     annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
     renormalisation: bool = True  # else a batch's statistics tell the network whose classes to expect
-    range_kept: float = 0.97  # non-IID drift comes in bursts, and a block beyond its range is not mixed
 
     def init(self, layout: Layout) -> State:
         """The state of a member that starts."""
@@ -133,7 +131,6 @@ class Rule:
             rate=(1 - h) + h * rate,
             renormalisation=h * self.renormalisation,
             second_moments=self.second_moments,
-            range_kept=h * self.range_kept,
         )
 
     def reset(self, state: State) -> None:
@@ -161,7 +158,7 @@ class Rule:
 
 _LIMITS: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period"), (1, 10_000)),
-    **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation", "range_kept"), (0, 1)),
+    **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),
     "rank": (0, RANK_MAX),
