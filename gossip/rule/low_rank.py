@@ -171,9 +171,13 @@ class LowRank:
         return Projections(subspace, decode(data[:edge]), *_moments(data[edge:], subspace))
 
     def _directions_of(self, tensor: int, size: int) -> Floats:
-        if len(self._directions.get(tensor, ())) != size:
-            self._directions[tensor] = self._draw.standard_normal(size, np.float32)
-        return self._directions[tensor]
+        """The leading ones stay when the rank changes."""
+        known = self._directions.get(tensor, np.zeros(0, np.float32))
+        if known.size < size:
+            known = self._directions[tensor] = np.append(
+                known, self._draw.standard_normal(size - known.size, np.float32)
+            )
+        return known[:size]
 
     def _within_longest(self, momentum: Floats, own: Floats, update: Floats) -> Floats:
         """As much of an update as leaves the momentum no longer than it has ever been. own: its projections."""

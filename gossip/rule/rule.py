@@ -6,7 +6,7 @@ For one member with the model x. disagreement.py measures the period tau, the sp
     step            x += the optimizer's step, at (1 - h) + h a b times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
     offer           (1 - h) share_per_spread q + h share_max of the blocks per step: those that moved most;
-                    and each tensor's projections on 1 + h (rank - 1) directions
+                    and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s
     exchange        blocks: d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
@@ -16,7 +16,7 @@ The rule keeps nothing per parameter. At h = 0 it leaves the learning rate and t
 from __future__ import annotations
 
 import math
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, field, fields
 from inspect import ismemberdescriptor
 from numbers import Real
 from typing import NamedTuple
@@ -36,6 +36,7 @@ class State:
 
     layout: Layout
     measured: Disagreement
+    scale: float = field(default=1.0, kw_only=True)  # s, the factor of `train.scaling` on the learning rate
 
 
 class Controls(NamedTuple):
@@ -127,7 +128,7 @@ class Rule:
         return Controls(
             share=min(self.share_max, (1 - h) * for_noise + h * self.share_max),
             heterogeneity=h,
-            rank=math.ceil(1 + h * (self.rank - 1)) if self.rank else 0,
+            rank=min(RANK_MAX, math.ceil(max(state.scale, 1 + h * (self.rank - 1)))) if self.rank else 0,
             rate=(1 - h) + h * rate,
             renormalisation=h * self.renormalisation,
             second_moments=self.second_moments,

@@ -100,7 +100,7 @@ class EffectStages:
             ev.CompareDonors: lambda e: [Stage(Where.TRAINER, lambda _: trainer.compare_donors(e.donors))],
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
             ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
-            ev.SetRateScale: lambda e: [self._on_trainer(lambda: setattr(trainer, "rate_scale", e.factor))],
+            ev.SetRateScale: lambda e: [self._on_trainer(lambda: self._scale_rate(e.factor))],
             ev.SetBatch: lambda e: [self._on_trainer(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
@@ -115,6 +115,9 @@ class EffectStages:
     def chain(self, effect: ev.Effect) -> list[Stage]:
         """The stages of an effect, in order. Each is called with what the one before returned, the first with None."""
         return self._chains[type(effect)](effect)
+
+    def _scale_rate(self, factor: float) -> None:
+        self._trainer.rate_scale = self._replica.policy.rule_state.scale = factor
 
     # -- Exchanges -----------------------------------------------------------------------------------
 

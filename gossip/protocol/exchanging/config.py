@@ -45,7 +45,7 @@ class ScalingConfig:
     critical_members: float = 12.0
     # The relative distance between models at which half of the gain is given up, and how sharply. Higher keeps a high
     # learning rate although members no longer follow each other.
-    distance_half: float = 0.07
+    distance_half: float = 0.11
     distance_power: float = 5.0
     # In place of `distance_half` for networks with batch normalisation. Too high a learning rate lengthens their
     # weights, which lowers its effect again (Arora et al. 2019, arXiv 1812.03981). So a lower factor hardly brings
