@@ -30,8 +30,8 @@ from torch import nn
 import gossip.torch as gossip
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.member import LoopMember
-from gossip.loop.model_sync import UserModel
 from gossip.loop.node import LoopOptions
+from gossip.loop.user_model import UserModel
 from gossip.torch.parameters import user_model
 
 STEPS = 10**9  # no run ends here

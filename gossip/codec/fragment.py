@@ -37,6 +37,11 @@ class Fragment:
     def count(self) -> int:
         return self.range_codes.size
 
+    @property
+    def values(self) -> NDArray[np.float32]:
+        """Of x: float32[n, BLOCK]."""
+        return self.x_levels.reshape(-1, BLOCK) * (self.x_peaks / np.float32(127))[:, None]
+
     def write(self, *vectors: np.ndarray, momentum: np.ndarray | None = None) -> None:
         """Replace these blocks in vectors like x, and in `momentum` if it is given."""
         part = slice(self.first * BLOCK, (self.first + self.count) * BLOCK)

@@ -28,6 +28,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 MODEL_BLOCKS_MAX = 1 << 20  # 268 million parameters; the bitmap alone is then 128 KiB of every body
+SLICE_BLOCKS = 1 << 15  # of a larger model, an offer names its first block, and has a bitmap of so many from there
 BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64  # 64 bytes for lengths and a key
 LOST_MAX = 64  # lost blocks whose values one offer may ask for: 16 kB of its answer
 BITS = (3, 4, 8)  # per parameter
@@ -71,6 +72,9 @@ class Offer:
 
 def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
     """Which of a model's blocks are offered, in any codec."""
+    if n_blocks > MODEL_BLOCKS_MAX:
+        first = int(blocks[0])
+        return Part("block_bitmap", first.to_bytes(4, "little") + blocks_part(blocks - first, SLICE_BLOCKS).raw)
     bitmap = np.zeros(n_blocks, np.bool_)
     bitmap[blocks] = True
     return Part("block_bitmap", pack_bits(bitmap))
@@ -78,12 +82,18 @@ def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
 
 def take_blocks(reader: Reader, n_blocks: int, most: int, closed: np.ndarray | None) -> np.ndarray:
     """The next part as the offered blocks, int32[1 to most], none of them `closed`. Raises PeerError."""
-    blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0].astype(np.int32)
+    if n_blocks > MODEL_BLOCKS_MAX:
+        bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)
+        blocks = bits[32:].nonzero()[0] + int.from_bytes(pack_bits(bits[:32]), "little")
+        if blocks.max(initial=0) >= n_blocks:
+            raise malformed(f"block {blocks[-1]} offered, of {n_blocks}")
+    else:
+        blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0]
     if not 0 < blocks.size <= most:
         raise malformed(f"{blocks.size} blocks offered, expected 1 to {most}")
     if closed is not None and np.count_nonzero(closed[blocks]):
         raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
-    return blocks
+    return blocks.astype(np.int32)
 
 
 def encode_offer(offer: Offer, n_blocks: int) -> Encoded:

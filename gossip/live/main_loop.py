@@ -31,8 +31,8 @@ from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
 from gossip.thanks.record import PURPOSE, Keeper, Signer
-from gossip.training.effect_stages import EffectStages, Save, keep_nothing
-from gossip.training.interface import AnyTrainer
+from gossip.training.effect_stages import Stages
+from gossip.training.interface import NodeTrainer
 
 
 class MainLoop:
@@ -41,14 +41,14 @@ class MainLoop:
     def __init__(
         self,
         live: LiveNode,
-        trainer: AnyTrainer,
+        trainer: NodeTrainer,
+        stages: Stages,
         observe: Observer,
         *,
-        save: Save = keep_nothing,
         data: Callable[[Callable[[ev.Input], None]], ChunkWorkers | None] = lambda deliver: None,
         **own: Any,
     ) -> None:
-        """save: writes checkpoints. data: makes the port for the data set's chunks, where they arrive while we train.
+        """data: makes the port for the data set's chunks, where they arrive while we train.
 
         own: fields of NodeSettings that only the caller knows.
         """
@@ -57,7 +57,6 @@ class MainLoop:
         self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
-        stages = EffectStages(trainer, ledger.record_gain, save)
         is_loop = bool(experiment.model.torch)
         step_s_min = 0.0 if is_loop else experiment.train.step_s_min
         self.workers = LiveWorkers(
@@ -76,7 +75,7 @@ class MainLoop:
             seeds=tuple((key, address) for address, key in entry.seeds),
             incarnation=entry.incarnation,
             has_own_optimizer=is_loop,
-            parameters=replica.frozen.exchanged,
+            parameters=replica.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
             keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.monotonic()),
             **own,
@@ -144,7 +143,7 @@ class MainLoop:
             accuracy=accuracy,
             looked_at=looked_at,
             longest_gap_s=self._trainer.longest_gap_s,
-            failed_share=self._trainer.replica.mixer.statistics().failed_share_recent,
+            failed_share=self._trainer.replica.failed_share,
         )
 
     def _on_answer(self, event: ev.Input) -> None:

@@ -46,6 +46,7 @@ from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
 from gossip.spec.addresses import ONE_NETWORK, WAYS_IN, are_for_one_network
 from gossip.training.building import model_of
+from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 from gossip.util.limits import Cores
@@ -201,8 +202,8 @@ class _TrainingNode:
         self.loop = MainLoop(
             self.live,
             self.trainer,
+            EffectStages(self.trainer, self.live.ledger.record_gain, self.checkpointing.save),
             self._observe_health,
-            save=self.checkpointing.save,
             data=self.data.workers,
             chunks=self.data.chunks,
             shared=self.data.shared,

@@ -23,8 +23,8 @@ from typing import Any
 from gossip.kernels.denormals import flush_denormals
 from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
-from gossip.training.effect_stages import EffectStages, Stage, Where, ends_here
-from gossip.training.interface import AnyTrainer
+from gossip.training.effect_stages import Stage, Stages, Where, ends_here
+from gossip.training.interface import NodeTrainer
 
 SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
 SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
@@ -41,8 +41,8 @@ class LiveWorkers:
 
     def __init__(
         self,
-        trainer: AnyTrainer,
-        work: EffectStages,
+        trainer: NodeTrainer,
+        work: Stages,
         every_steps: int,
         deliver: Callable[[ev.Input], None],
         wake: Callable[[], None] = lambda: None,
@@ -60,7 +60,7 @@ class LiveWorkers:
         self._work = work
         self._deliver, self._wake = deliver, wake
         self._is_wake_due = False  # only the trainer's thread uses this
-        self._is_small = trainer.replica.x.size <= SMALL_MODEL_MAX
+        self._is_small = trainer.replica.exchanged <= SMALL_MODEL_MAX
         self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in Where}
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
         trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges

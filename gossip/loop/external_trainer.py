@@ -1,27 +1,33 @@
-"""The trainer's thread: presents a user's loop to the node as a trainer (training/interface.py).
-
-The user's thread makes the steps, and has its own part in model_sync.py. This one reports them, and serves exchanges.
-"""
+"""A user's loop whose exchanges work on a copy of its model, with the replica that the built-in trainer has too."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 
+from gossip.codec.fragment import decode_fragment
+from gossip.kernels.blocks import BLOCK
 from gossip.loop.mirror import Vector, is_finite
-from gossip.loop.model_sync import ModelSync, UserModel
+from gossip.loop.model_sync import ModelSync
+from gossip.loop.trainer import ASKED_MAX, LoopTrainer, Peers
+from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
-from gossip.models.interface import Evaluation
-from gossip.protocol.exchanging.pacing import REPORT_S
+from gossip.mixing.replica import Replica
 from gossip.protocol.interface import events as ev
-from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
+from gossip.protocol.interface.messages import FragmentRequest
+from gossip.training.effect_stages import EffectStages, OnPart, Stages
+from gossip.training.interface import TrainerState
 
 
-class ExternalTrainer:
-    """Its defence has no common samples to try updates on, so it only cuts long ones."""
+class ExternalTrainer(LoopTrainer):
+    sync: ModelSync
+    replica: Replica
 
     def __init__(
         self,
@@ -32,92 +38,51 @@ class ExternalTrainer:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """steps: that the user has made before, as this member."""
-        self.model, self.sync = model, ModelSync(model, seed, steps, policy, clock)
-        self.replica, self.lock, self.policy = self.sync.replica, self.sync.lock, self.sync.replica.policy
-        self.exchange_cpu = ExchangeCpu()
-        self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
-        self.loss, self.accuracy = 0.0, -1.0  # as the user logged them last
-        self.batch, self.learning_rate, self.rate_scale = 1, 0.0, 1.0  # the core sets these; only the last one counts
-        self._reported_steps = self._reported_period = steps
-        self._clock, self._reported_at_s = clock, clock()
+        sync = ModelSync(model, seed, steps, policy, clock)
+        super().__init__(model, sync, sync.replica)
 
     @property
-    def steps(self) -> int:
-        return self.sync.steps
+    def is_finite(self) -> bool:
+        return self.sync.mirror.is_finite
 
-    samples = steps  # a swarm of loops counts steps, whatever is in their batches
-
-    @property
-    def longest_gap_s(self) -> float:
-        return self.sync.longest_gap_s
-
-    @property
-    def period(self) -> int:
-        return self.sync.period
-
-    @period.setter
-    def period(self, steps: int) -> None:
-        self.sync.period = steps
-
-    def step_controls(self) -> tuple[float, float]:
-        """For the next step, on any thread: the factor on the learning rate, and the strength of renormalisation."""
-        return self.policy.rate_factor(self.rate_scale), self.policy.controls.renormalisation
+    def open(self, folder: Path, on_part: OnPart) -> tuple[Stages, dict[str, Any]]:
+        return EffectStages(self, on_part), {}
 
     def begin(self, ramp_steps: int) -> None:
-        """The user steps from now on. ramp_steps: 0 unless the state came from others: then it replaces the model."""
         self.replica.end_loading(is_whole=True)
-        self.policy.on_new_state()
         self.sync.is_received |= ramp_steps > 0
-        self.sync.may_step.set()
-
-    def advance(self) -> ev.StepsDone | None:
-        """Wait for the user's next steps, or for `wake`."""
-        self.sync.news.wait(REPORT_S)
-        self.sync.news.clear()
-        return self.poll()
+        super().begin(ramp_steps)
 
     def poll(self) -> ev.StepsDone | None:
-        """A report, if a period has ended or the swarm's clock needs one."""
-        sync = self.sync
-        if not sync.is_small:
+        if not self.sync.is_small:
             with self.lock:
-                sync.apply_rule()
-        is_due = sync.has_long_steps or sync.steps >= sync.report_at or self._clock() > self._reported_at_s + REPORT_S
-        if sync.period_ended_at == self._reported_period and not (is_due and sync.steps > self._reported_steps):
-            return None
-        self._reported_period = sync.period_ended_at
-        return self._report()
+                self.sync.apply_rule()
+        return super().poll()
 
-    def pause(self) -> ev.StepsDone:
-        self.sync.stop_steps()
-        self.policy.on_pause()
-        return self._report()
+    @contextmanager
+    def holding_mean(self, peers: Peers, within_s: float) -> Iterator[int]:
+        mirror, deadline = self.sync.mirror, time.monotonic() + within_s
+        with self.lock:
+            own = mirror.read()
+        total, counts = own.reshape(-1, BLOCK).copy(), np.ones((own.size // BLOCK, 1), np.float32)
 
-    def wake(self) -> None:
-        self.sync.news.set()
+        def add(member: bytes, index: int, body: bytes) -> None:
+            fragment = decode_fragment(body, counts.size, index)
+            total[blocks := slice(fragment.first, fragment.first + fragment.count)] += fragment.values
+            counts[blocks] += 1
 
-    def _report(self) -> ev.StepsDone:
-        """A step counts until the next one: only the user knows how much of that is CPU time."""
-        now, steps = self._clock(), self.steps
-        step_s = (now - self._reported_at_s) / max(1, steps - self._reported_steps)
-        self._reported_steps, self._reported_at_s, self.sync.report_at = steps, now, math.inf
-        return steps_done(self, self.loss, step_s, step_s)
+        requests = [FragmentRequest(index) for index in range(self.replica.fragments)]
+        peers.download(list(peers.statuses())[:ASKED_MAX], requests, add, lambda: time.monotonic() < deadline)
+        mirror.write(np.divide(total, counts, out=total).ravel())
+        with ExitStack() as on_leaving:
+            on_leaving.callback(mirror.write, own)
+            try:
+                yield int(counts.min())
+            except GeneratorExit:  # the block was dropped, not left: the user has loaded another model, which stays
+                on_leaving.pop_all()
 
-    def set_progress(self, progress: float, per_step: float) -> None:
-        """Only reported steps end the run. So report halfway to its end, which makes the next estimate a better one."""
-        reported = self._reported_steps
-        self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
-        self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
-
-    def take_shared(self, parcel: bytes) -> None:
-        """Nothing: the user's loop has its own samples."""
-
-    def show_work(self, number: int) -> str:
-        """Nothing: only the user's loop knows its samples, and its steps."""
-        return "OWN_LOOP"
-
-    def evaluate(self, *, full: bool) -> Evaluation:
-        return Evaluation(self.loss, self.accuracy, np.zeros(0, np.uint16))
+    def finish(self, peers: Peers) -> None:
+        self.sync.sync_now(takes_x=peers.end_run())  # the mean lacks the steps that were made after the run's end
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """No arrays: the user saves the model."""

@@ -8,27 +8,30 @@ import secrets
 import time
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 import msgspec
 
 from gossip.errors import GossipError, NetworkError, SpecError
+from gossip.loop.downloads import Progress
 from gossip.loop.external_trainer import ExternalTrainer
-from gossip.loop.model_sync import UserModel
-from gossip.loop.node import BackgroundNode, LoopOptions, OtherModelError
-from gossip.loop.others_models import ASKED_MAX as MODELS_ASKED_MAX
+from gossip.loop.node import ANSWER_S, BackgroundNode, LoopOptions, OtherModelError
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.trainer import ASKED_MAX as MODELS_ASKED_MAX
+from gossip.loop.trainer import LoopTrainer
+from gossip.loop.user_model import UserModel
 from gossip.mixing import mixer
 from gossip.mixing.config import PolicyConfig
+from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
-STATE_WITHIN_S = 600.0  # for the swarm's model to arrive
-SETTLE_S = 60.0  # for the final averaging
+STATE_WITHIN_S = 600.0  # for the next fragment of the swarm's model
 MEAN_WITHIN_S = 30.0  # for others' models to arrive
 LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
@@ -87,13 +90,27 @@ class LoopMember:
         self._join(model, options, lock)
         try:
             if self._model.names != model.names and not self._model.frozen.matches_by_sketch(self._node.others):
-                raise OtherModelError(model.names, self._model.names)
+                raise OtherModelError(model.names, self._model.names, self._frozen_difference())
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
         except BaseException:
             self._node.stop("it could not join")
             raise
         self._sync.sync_now()
+
+    def _frozen_difference(self) -> str:
+        """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
+        found, deadline = [""], time.monotonic() + ANSWER_S
+        self._node.download(
+            list(self._node.statuses())[:1],
+            [FragmentRequest(0, purpose=Purpose.FROZEN)],
+            lambda member, index, body: found.append(self._model.frozen.difference(body)),
+            lambda: time.monotonic() < deadline,
+        )
+        return found[-1]
+
+    def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
+        return ExternalTrainer(model, seed, steps, policy)
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
@@ -110,11 +127,12 @@ class LoopMember:
 
     def _enter(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
         """Start a node, and wait until it has a state; start it again while others exchange more parameters."""
-        deadline, has_state = time.monotonic() + STATE_WITHIN_S, bool(options.past and options.past.notes)
+        progress, has_state = Progress(options.on_notice, STATE_WITHIN_S), bool(options.past and options.past.notes)
         self._start(model, options, lock)
         try:
             while True:
                 is_ready = self._sync.may_step.wait(0.1) or self._node.has_ended.is_set()
+                is_ready |= self._node.is_over and self._model.device is not None  # such a node waits for `finish`
                 self._raise_failure()
                 if is_ready:
                     self._node.refresh()  # a schedule asks for the progress before the first step
@@ -123,8 +141,8 @@ class LoopMember:
                     self._start(self._stop_for(self._node.unfrozen), replace(options, past=past))
                 elif is_ready:
                     return
-                elif time.monotonic() > deadline:
-                    raise NetworkError(f"the swarm's model has not come within {STATE_WITHIN_S:.0f} s")
+                elif not progress.goes_on(share := self._node.received, f"{share:.0%} of the swarm's model is here"):
+                    raise NetworkError(f"nothing of the swarm's model has come for {STATE_WITHIN_S:.0f} s")
         except BaseException:  # Ctrl-C too: nobody holds the member that would end it
             self._node.stop("it could not join")
             raise
@@ -133,7 +151,7 @@ class LoopMember:
         described = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model, self._options = model, options
         steps = options.past.steps if options.past else 0
-        self._trainer = ExternalTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
+        self._trainer = self._new_trainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
         self._trainer.policy.restore(options.past.policy if options.past else {})
         self._node = BackgroundNode(
@@ -184,6 +202,12 @@ class LoopMember:
     def ticket(self) -> str:
         """What others join with; keep it like a password."""
         return self._node.ticket
+
+    @property
+    def folder(self) -> Path:
+        """This member's run folder."""
+        assert self._node.folder is not None
+        return self._node.folder
 
     @property
     def progress(self) -> float:
@@ -314,27 +338,17 @@ class LoopMember:
         """
         if not self._node.is_over:
             self.catch_up(within_s)
-        mirror = self._sync.mirror
-        with self._sync.lock:
-            own = mirror.read()
-        mean, models = self._node.mean_with(own, within_s)
-        self._node.refresh()
-        members = len(self._node.members)
-        if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
-            held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
-            warnings.warn(
-                f"swarm.mean() could not reach {members - models} of the {members} members within "
-                f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
-                stacklevel=3,
-            )
-        mirror.write(mean)
-        del mean  # as large as the model
-        with ExitStack() as on_leaving:
-            on_leaving.callback(mirror.write, own)
-            try:
-                yield models
-            except GeneratorExit:  # the block was dropped, not left: the user has loaded another model, which stays
-                on_leaving.pop_all()
+        with self._trainer.holding_mean(self._node, within_s) as models:
+            self._node.refresh()
+            members = len(self._node.members)
+            if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
+                held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
+                warnings.warn(
+                    f"swarm.mean() could not reach {members - models} of the {members} members within "
+                    f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
+                    stacklevel=3,
+                )
+            yield models
 
     def saved(self) -> SavedMember | None:
         """What this member needs to come back as the one it is; None once it has left."""
@@ -351,12 +365,17 @@ class LoopMember:
         if kind is None and not self._node.is_over:
             self._count_the_last_steps()
         self.left_as = None if self._node.is_over else self.saved()
-        has_mean = kind is None and self._node.is_over and self._node.has_ended.wait(SETTLE_S)
-        self._node.stop("the loop has ended")
-        self._sync.may_step.clear()
+        is_over = self._node.is_over
+        try:
+            if kind is None and is_over and self._node.failure is None:
+                self._trainer.finish(self._node)
+        finally:
+            self._node.stop("the loop has ended")
+            self._sync.may_step.clear()
         if kind is None:
             self._raise_failure()
-            self._sync.sync_now(takes_x=has_mean)  # the mean lacks the steps that were made after the run's end
+            if not is_over:
+                self._sync.sync_now()
 
     def _count_the_last_steps(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""
@@ -368,7 +387,7 @@ class LoopMember:
         self._raise_failure()
         if self._sync.has_long_steps:  # let the swarm count this one before the loop asks whether to make another
             self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
-        if not self._sync.mirror.is_finite:
+        if not self._trainer.is_finite:
             self._node.fail(self._trainer.steps, self._trainer.loss)
             raise GossipError(
                 f"the model holds invalid numbers after {self._trainer.steps:,} steps, so it has left the swarm; "

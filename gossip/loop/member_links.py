@@ -14,41 +14,42 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, WireEvent
 
+Deliver = Callable[[Reply | LinkDown], object]
+
 
 class MemberLinks:
-    """One request to each member at a time. The node's core sees neither the requests nor their replies."""
+    """The node's core sees neither the requests nor their replies."""
 
     def __init__(self, transport: ZmqTransport, spec_hash: bytes) -> None:
         self._transport = transport
         self._reply_in = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, lambda event: None).reply_in
-        self._requests: queue.SimpleQueue[tuple[bytes, int, Callable[[Reply | LinkDown], object]]] = queue.SimpleQueue()
-        self._awaited: dict[bytes, tuple[int, Callable[[Reply | LinkDown], object]]] = {}  # by peer
+        self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
+        self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
 
-    def request(self, peer: bytes, index: int, deliver: Callable[[Reply | LinkDown], object]) -> None:
+    def request(self, peer: bytes, request: FragmentRequest, deliver: Deliver) -> None:
         """Ask for a fragment, from any thread. deliver: gets the reply or the link's end, on the node's thread."""
-        self._requests.put((peer, index, deliver))
+        self._requests.put((peer, request, deliver))
         self._transport.wake()
 
     def send_requests(self) -> None:
         """Call it on the node's thread, in each round."""
         while not self._requests.empty():
-            peer, index, deliver = self._requests.get()
-            request = FragmentRequest(index)
+            peer, request, deliver = self._requests.get()
             if self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request)):
-                self._awaited[peer] = index, deliver
+                self._awaited.setdefault(peer, {})[request.index] = deliver
             elif self._transport.is_up(peer):  # its queue is full
-                deliver(Reply(peer, index, refusal="BUSY"))
+                deliver(Reply(peer, request.index, refusal="BUSY"))
             else:
                 deliver(LinkDown(peer, "the link was closed"))
 
     def takes(self, event: WireEvent) -> bool:
         """Whether this event of the node's transport is the reply to a request, and has been delivered."""
-        if not isinstance(event, FramesReceived | LinkDown) or event.peer not in self._awaited:
+        if not isinstance(event, FramesReceived | LinkDown) or not (awaited := self._awaited.get(event.peer)):
             return False
-        index, deliver = self._awaited[event.peer]
-        outcome = event if isinstance(event, LinkDown) else self._reply_in(event)
-        if outcome is None or (isinstance(outcome, Reply) and outcome.number != index):
-            return False
-        del self._awaited[event.peer]
-        deliver(outcome)
-        return isinstance(outcome, Reply)
+        if isinstance(event, LinkDown):
+            for deliver in dict.fromkeys(self._awaited.pop(event.peer).values()):
+                deliver(event)
+        elif (reply := self._reply_in(event)) is not None and reply.number in awaited:
+            awaited.pop(reply.number)(reply)
+            return True
+        return False

@@ -1,4 +1,4 @@
-"""The user's thread: counts its steps, syncs its model with x (mirror.py), and applies the update rule to x.
+"""The user's thread: syncs its model with x (mirror.py), and applies the update rule to x.
 
 It never waits for exchanges. Syncs have a budget, a share of the loop's time. They come when the node's pace asks for
 one, and in between as far as the budget allows, so that updates reach the model sooner.
@@ -8,30 +8,26 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 
 import numpy as np
 
-from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.loop.frozen_part import FrozenPart
-from gossip.loop.mirror import FlatTensors, Mirror, Vector
+from gossip.loop.mirror import Mirror, Vector
+from gossip.loop.steps import STALL_MAX, SYNC_SHARE, SYNC_SHARE_MAX, LoopSteps
+from gossip.loop.user_model import UserModel
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.mixing.second_moments import SecondMoments
-from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
+from gossip.protocol.exchanging.pacing import REPORT_S
 
-PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
-SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # of the loop's time, at a heterogeneity of 0 and of 1
 # Syncs with the largest budget once a peer is there; it fades over as many more. The rule cannot measure the
 # heterogeneity until the whole model was mixed three times.
 FIRST_SYNCS = 100
-STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
 # Values of a model that is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
 # step, and what it changes arrives with the next sync.
 SMALL_MAX = 1 << 19
@@ -41,24 +37,6 @@ OUTLIER_RATIO = 5.0
 SQUARES_EVERY = 6  # syncs of the model to one of Adam's second moments, which change slowly
 ALONE_EVERY_S = 0.5  # between two syncs while there is no peer
 LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UserModel:
-    """What members exchange."""
-
-    names: tuple[str, ...]  # of its tensors, with shapes, such as "conv.weight 32x3x3x3"; the same for all members
-    tensors: FlatTensors  # the trained parameters first, then buffers
-    shapes: Sequence[Tensor] = ()  # of these tensors, for low-rank averaging
-    momentum: FlatTensors | None = None  # of the trained parameters, if it may be averaged
-    momentum_coefficient: float = 0.0
-    second_moments: FlatTensors | None = None  # Adam's; they keep the lower bound of mixing/second_moments.py
-    running_variances: Sequence[tuple[slice, slice]] = ()  # where each batch normalisation has its means and variances
-    shared_buffers: Sequence[slice] = ()  # where `tensors` has other values that no optimizer trains
-    loss: Callable[[], float] | None = None  # of the model as it is now, on held-out samples
-    frozen: FrozenPart = field(default_factory=FrozenPart)
-    # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
-    remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
 
 
 class _Moments:
@@ -74,12 +52,13 @@ class _Moments:
         """The user's optimizer keeps its state."""
 
 
-class ModelSync:
-    """Methods are for the user's thread, unless they say otherwise. `lock` guards the replica and the mirrors."""
+class ModelSync(LoopSteps):
+    """`lock` guards the mirrors too."""
 
     def __init__(
         self, model: UserModel, seed: int, steps: int, policy: PolicyConfig, clock: Callable[[], float]
     ) -> None:
+        super().__init__(steps, clock)
         dim = model.tensors.size
         self.mirror = Mirror(model.tensors, size := -(-dim // BLOCK) * BLOCK)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
@@ -96,25 +75,9 @@ class ModelSync:
             buffers=model.shared_buffers,
             config=policy,
         )
-        self.lock, self.is_small = threading.Lock(), size <= SMALL_MAX
-
-        # The node's threads set these.
-        self.may_step = threading.Event()  # clear while the run is paused, or the swarm's model is being loaded
-        self.is_over: Callable[[], bool] = lambda: False
-        self.is_alone = True
-        self.scales_rate = False  # the swarm's learning rate grows with its members
+        self.is_small = size <= SMALL_MAX
         self.is_received = False  # x came from other members, and is to replace the model
-        self.period = 1  # steps between two reports, as the node's pace asks
-        self.progress_at: Callable[[int], float] = lambda steps: 0.0  # of the run, estimated
-        self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
-
-        # The node's threads read these.
-        self.news = threading.Event()  # wakes the trainer's thread
-        self.steps = self.period_ended_at = steps  # made so far; at the sync that ended the last period
-        self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
-
-        self._clock = clock
-        self._stepped_at_s = self._synced_at_s = clock()
+        self._synced_at_s = clock()
         self._begun_at = self._ruled_at = steps  # when the current sync began; that the rule has seen
         self._oldest_at = self._synced_at = steps  # when the last complete sync began, and ended
         self._pending: list[Mirror] = []  # of the current sync; the model is taken last, so it is the least stale
@@ -124,24 +87,12 @@ class ModelSync:
         self._is_awaited = self._has_left = False
 
     @property
-    def every(self) -> int:
-        """Steps in a period. The node's pace does not know yet how long the first steps take."""
-        return min(self.period, max(1, math.ceil(REPORT_S / self.step_s))) if self.step_s else self.period
-
-    @property
-    def has_long_steps(self) -> bool:
-        """Whether each single step is reported."""
-        return self.step_s >= LONG_STEP_S
-
-    @property
     def budget(self) -> float:
-        """The share of the loop's time that syncs may take."""
         at_first = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
         need = max(self.replica.policy.controls.heterogeneity, at_first, self.scales_rate)
         return SYNC_SHARE + need * (SYNC_SHARE_MAX - SYNC_SHARE)
 
     def on_step(self) -> None:
-        """The optimizer has made a step. Waits while the run is paused; else it takes a small share of a step."""
         self.sync_if_awaited()
         self.wait_while_paused(math.inf)
         self.count()
@@ -155,23 +106,9 @@ class ModelSync:
             self.news.set()
 
     def count(self) -> None:
-        """Count a step, without a sync."""
-        now = self._clock()
-        gap, self._stepped_at_s = now - self._stepped_at_s, now
-        self.steps += 1
-        self.longest_gap_s = max(self.longest_gap_s, gap)
-        self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
-        self._credit_s = min(self._credit_s + self.budget * gap, STALL_MAX * self.step_s)
-        if self.steps >= self.report_at:
-            self.news.set()
-
-    def wait_while_paused(self, patience_s: float) -> bool:
-        """False where the run is over, or paused for longer."""
-        deadline = self._clock() + patience_s
-        while not self.may_step.is_set() and not self.is_over() and (left_s := deadline - self._clock()) > 0:
-            self.may_step.wait(min(left_s, PAUSE_POLL_S))
-            self._stepped_at_s = self._clock()
-        return self.may_step.is_set()
+        before_s = self._stepped_at_s
+        super().count()
+        self._credit_s = min(self._credit_s + self.budget * (self._stepped_at_s - before_s), STALL_MAX * self.step_s)
 
     def sync_now(self, *, takes_x: bool = False) -> None:
         """Make a complete sync, whatever the budget. takes_x: x replaces the model, if it is a final mean."""
@@ -180,7 +117,6 @@ class ModelSync:
             self._sync_all()
 
     def sync_if_awaited(self) -> None:
-        """Make the sync that `stop_steps` waits for."""
         if self._is_awaited:
             with self.lock:
                 if self._is_awaited:
@@ -188,7 +124,6 @@ class ModelSync:
                     self.may_step.clear()
 
     def leave(self, is_sound: bool) -> None:
-        """The user makes no more steps. is_sound: the model is as the last one left it, and others may have it."""
         with self.lock:
             self._has_left = True
             self._last_sync.notify()
@@ -226,16 +161,16 @@ class ModelSync:
         if self.is_received:
             self._sync_all()
             return
-        began = self._clock()
+        began = self.clock()
         deadline = math.inf if self.is_small else began + self._credit_s
         if not self._pending:
             self._begun_at, with_squares = self.steps, self._syncs % SQUARES_EVERY == 0
             self._pending = [each for each in self._mirrors if each is not self.squares or with_squares]
-        while self._pending and self._pending[-1].sync_some(lambda: self._clock() < deadline):
+        while self._pending and self._pending[-1].sync_some(lambda: self.clock() < deadline):
             self._pending.pop()
         if not self._pending:
             self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)
-        took_s = min(self._clock() - began, OUTLIER_RATIO * self._cost_s or math.inf)
+        took_s = min(self.clock() - began, OUTLIER_RATIO * self._cost_s or math.inf)
         self._cost_s += (took_s - self._cost_s) * (0.1 if self._cost_s else 1.0)
         self._credit_s -= took_s
 
@@ -255,7 +190,7 @@ class ModelSync:
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
         self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.mixer.exchanges
         self._syncs_with_peers += not self.is_alone
-        self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self._clock()
+        self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self.clock()
         if self.is_small and with_rule:
             self.apply_rule()
             # A rule's change goes to the model at once, unless this sync took several steps: a GPU would be waited for.

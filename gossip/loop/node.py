@@ -22,19 +22,19 @@ from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.downloads import Download, Progress
 from gossip.loop.member_links import MemberLinks
-from gossip.loop.mirror import Vector
-from gossip.loop.others_models import MeanOfModels
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.trainer import LoopTrainer, Take
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
 from gossip.observe import Silent
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import Status
+from gossip.protocol.interface.messages import FragmentRequest, Status
+from gossip.protocol.members.member import is_trained
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
@@ -45,7 +45,8 @@ from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-ANSWER_S = 5.0  # and for the result of a call on it
+SETTLE_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
+ANSWER_S = 5.0  # for the result of a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
 TICKET_EVERY_S = 1.0  # until it names the present members again
@@ -75,8 +76,8 @@ def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
 class OtherModelError(SpecError):
     """names: the swarm's description of its model."""
 
-    def __init__(self, ours: tuple[str, ...], names: tuple[str, ...]) -> None:
-        super().__init__(f"this model is not the swarm's: {first_difference(ours, names)}")
+    def __init__(self, ours: tuple[str, ...], names: tuple[str, ...], how: str = "") -> None:
+        super().__init__(f"this model is not the swarm's: {how or first_difference(ours, names)}")
         self.names = names
 
 
@@ -84,7 +85,7 @@ class BackgroundNode:
     """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
-        self, trainer: ExternalTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
+        self, trainer: LoopTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
         """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
 
@@ -93,6 +94,8 @@ class BackgroundNode:
         self.failure: BaseException | None = None  # what ended it, if that was an error
         self.progress = 0.0
         self.rate_scale = 1.0
+        self.received = 0.0  # the share of the swarm's model that has arrived
+        self._averaged, self._is_cut_short = 0, False  # of the final averaging
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
@@ -115,6 +118,7 @@ class BackgroundNode:
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
+        trainer.sync.has_state = lambda: self.is_over or trainer.sync.may_step.is_set()
         self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
         self._thread.start()
 
@@ -155,23 +159,47 @@ class BackgroundNode:
 
         self._call(count)
 
-    def mean_with(self, own: Vector, within_s: float) -> tuple[Vector, int]:
-        """The mean of our own model and those of members that train now, and of how many models it is."""
+    def notify(self, notice: str) -> None:
+        """Show a line to the user."""
+        self._options.on_notice(notice)
 
-        def peers(engine: Engine) -> list[tuple[str, bytes]]:
-            members, frozen = engine.node.membership.members, self._frozen
-            known = self._others(engine.node, or_linked=True)
-            return [each for each in known if frozen.has_layout_of(members[each[1]].status)]
+    def end_run(self) -> bool:
+        """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
+        self._call(lambda engine: engine.node.life.settling.release())
+        progress = Progress(self.notify, SETTLE_S)
+        while not (has_ended := self.has_ended.wait(1.0)):
+            if not progress.goes_on(self._averaged, f"final averaging: {self._averaged} exchanges are done"):
+                break
+        self.stop("the loop has ended")
+        if self._is_cut_short or not has_ended:
+            self.notify("the final averaging is incomplete, because others did not answer: the members' models differ")
+        return has_ended
 
-        endpoints = self._call(peers) or []
-        if self._swarm is None or not endpoints:
-            return own, 1
+    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
+        """By key, of the other members that have a model like ours, the linked ones first."""
+
+        def find(engine: Engine) -> dict[bytes, Status]:
+            members = sorted(
+                engine.node.membership.members.values(), key=lambda each: each.key not in engine.node.links.up
+            )
+            found = [each for each in members if or_gone or is_trained(each)]
+            return {each.key: each.status for each in found if self._frozen.has_layout_of(each.status)}
+
+        return self._call(find) or {}
+
+    def download(
+        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+    ) -> None:
+        """Ask each of these members for these fragments: see downloads.py."""
+        known = self._call(lambda engine: self._others(engine.node, or_linked=True)) or []
+        if self._swarm is None or not (endpoints := [each for each in known if each[1] in members]):
+            return
         spec_hash, keys, links = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
         # For members without a link. A key of its own, so that the node's links stay as they are.
         with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
             transport.use_permit(permit)
-            return MeanOfModels(own, transport, spec_hash, endpoints, links).fetch(within_s)
+            Download(transport, spec_hash, links, requests, take).run(endpoints, goes_on)
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -211,7 +239,9 @@ class BackgroundNode:
         with contextlib.ExitStack() as stack:
             stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may take it
             live = self._start(stack)
-            main = MainLoop(live, self._trainer, live.observe, **self._resumed(live.ledger))
+            stages, own = self._trainer.open(live.folder.path, live.ledger.record_gain)
+            stages.frozen_digests = self._frozen.digests
+            main = MainLoop(live, self._trainer, stages, live.observe, **own, **self._resumed(live.ledger))
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
             engine.layout = self._frozen.layout
@@ -221,7 +251,7 @@ class BackgroundNode:
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._trainer.sync.mirror.is_finite else "failed"
+            outcome = "finished" if self.is_over else "left" if self._trainer.is_finite else "failed"
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
@@ -246,7 +276,8 @@ class BackgroundNode:
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_with(self._trainer.steps)
-        self.rate_scale = node.rate_scale.value
+        self.rate_scale, self.received = node.rate_scale.value, node.joiner.share
+        self._averaged, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.life.settling.has_begun
         alive = node.membership.alive()

@@ -78,7 +78,7 @@ class Replica:
         running_variances: where x has the means and the variances of each batch normalisation. buffers: where it has
         other values that no optimizer trains. tensors: its arrays; without them, only blocks are exchanged.
         """
-        self.x, self.frozen, self.rule = x, frozen, config.rule
+        self.x, self.frozen, self.rule, self.exchanged = x, frozen, config.rule, frozen.exchanged
         statistics = [span for both in running_variances for span in both]
         untrained, exchanged = [*statistics, *buffers, *frozen.spans], frozen.exchanged // BLOCK
         tensors = tensors if x.size <= MODEL_MAX else ()
@@ -101,6 +101,14 @@ class Replica:
     def fragments(self) -> int:
         """How many fragments make up the state."""
         return fragment_count(self.mixer.n_blocks)
+
+    @property
+    def relative_distance(self) -> float:
+        return self.mixer.relative_distance
+
+    @property
+    def failed_share(self) -> float:
+        return self.mixer.statistics().failed_share_recent
 
     def arrays(self) -> dict[str, NDArray[Any]]:
         """The arrays that a checkpoint keeps, by name: not copies."""

@@ -65,7 +65,8 @@ class Lifecycle:
         self._rng = rng
         self.joiner = self._new_joiner()
         self.resuming = Resuming(progress)
-        self.settling = FinalAveraging(membership, exchanges_for(settings.parameters, settings.last_bits))
+        exchanges = exchanges_for(settings.parameters, settings.last_bits)
+        self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         self.alone = BeingAlone(settings, membership)
         self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
@@ -174,7 +175,7 @@ class Lifecycle:
     def _new_joiner(self) -> Joiner:
         """A download of all fragments if the state comes from members, else one that is done already."""
         fragments = self._settings.fragments if self.source == Source.SWARM else 0
-        return Joiner(fragments, self._membership, self._rng, self._links.is_out_of_reach)
+        return Joiner(fragments, self._membership, self._rng, self._links.is_out_of_reach, self._settings.start_digests)
 
     # -- Training and pauses -------------------------------------------------------------------------
 

@@ -276,9 +276,11 @@ class Node:
                 return self.links.reachability.on_message(peer, message, now)
             case msg.NeighboursRequest() | msg.Neighbours() | msg.IntroductionRequest() | msg.Introduction():
                 return self.links.on_introduction(peer, message, now)
-            case msg.FragmentRequest(index):
+            case msg.FragmentRequest(index, start, purpose):
                 in_debt = self.pacing.bucket.is_in_debt(now)
-                return self.donor.on_request(peer, index, self.life.is_trained, now, in_debt)
+                return self.donor.on_request(
+                    peer, index, self.life.is_trained, now, in_debt, start=start, purpose=purpose
+                )
             case msg.Command() as command:
                 return self._on_command(peer, command, now)
             case msg.SwarmKey() as key:

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from gossip.loop.external_trainer import ExternalTrainer
-from gossip.loop.model_sync import UserModel
+from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev

@@ -95,7 +95,7 @@ def join(
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
         ranks: Any = Ranks(
-            model.process_group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers
+            model.process_group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule
         )
         return ranks
     return member()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import operator
 import re
@@ -14,12 +15,15 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
-from gossip.loop.frozen_part import DIGEST, FrozenPart
+from gossip.loop.frozen_part import DIGEST, HASH_BYTES, SKETCH_BYTES, FrozenPart
 from gossip.loop.mirror import Vector
-from gossip.loop.model_sync import UserModel
 from gossip.loop.sketches import sketch
+from gossip.loop.user_model import UserModel
 from gossip.mixing.second_moments import least
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
+from gossip.rule import Rule
+from gossip.streaming.limits import is_streamed
+from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import OneOrMore, holders, listed
 from gossip.torch.tensors import Rows, Tensors
 
@@ -29,19 +33,27 @@ NAMES_BYTES_MAX = 30_000  # a swarm's experiment is sent in one message of 64 Ki
 
 
 def user_model(
-    model: nn.Module, optimizer: OneOrMore, loss: Callable[[], float] | None = None, shared_buffers: Sequence[str] = ()
+    model: nn.Module,
+    optimizer: OneOrMore,
+    loss: Callable[[], float] | None = None,
+    shared_buffers: Sequence[str] = (),
+    rule: Rule | None = None,
 ) -> UserModel:
     """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
 
     Of torch.optim.SGD its momentum is averaged too, of Adam and AdamW the second moments: averaging the first ones
     destroys training. Among several optimizers the first one decides which. Raises SpecError where nothing is to be
     trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
+    rule: of a live member, whose model is streamed if it is large; streaming/limits.py may refuse it.
     """
     parameters = dict(model.named_parameters())
     trained = frozenset(name for name, each in parameters.items() if each.requires_grad)
     if not trained:
         raise SpecError("this model has no parameters that require a gradient; expected some to train")
+    is_streamed(sum(parameters[name].numel() for name in trained), rule)
     for name, each in parameters.items():
+        if each.is_meta:
+            raise SpecError(f"{name} is on the meta device: expected a model whose weights are all loaded")
         if name in trained and type(each).__name__ == "DTensor":
             raise SpecError(f"{name} is spread over processes, and a member of a swarm is one process")
         if name in trained and not each.is_floating_point():
@@ -53,7 +65,7 @@ def user_model(
             "floating-point numbers; give all members the same values in other buffers"
         )
     buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
-    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained)
+    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained, rule)
     frozen = [each for name, each in parameters.items() if name not in trained]
     names = (*parts.description(), *([DIGEST + _digest(frozen)] if frozen else []))
     return replace(parts, names=names).exchanged(0)
@@ -69,6 +81,7 @@ class _Parts:
     parameters: Mapping[str, nn.Parameter]
     buffers: Sequence[str]
     trained: frozenset[str]
+    rule: Rule | None
     names: tuple[str, ...] = ()
 
     def description(self) -> tuple[str, ...]:
@@ -111,14 +124,16 @@ class _Parts:
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
         placed = zip(tensors.starts, tensors.all(), strict=True)
+        adams, norms = _adams(self.optimizers), _running_variances(spans)
+        device = TorchModel(tensors, len(trained), adams, norms) if is_streamed(tensors.size, self.rule) else None
         return UserModel(
             names=self.names,
             tensors=tensors,
             shapes=[Tensor.of(start, each.shape) for start, each in placed if each.numel()],
-            running_variances=_running_variances(spans),
-            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient else None,
+            running_variances=norms,
+            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not device else None,
             momentum_coefficient=coefficient,
-            second_moments=_second_moments(self.optimizers, trained),
+            second_moments=_second_moments(adams, trained) if adams and not device else None,
             loss=None if self.loss is None else _evaluated(self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
@@ -127,7 +142,10 @@ class _Parts:
                 thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad}),
                 sketch=sketch([sampled(each) for each in rest], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
                 has_float16=any(each.dtype == torch.float16 for each in rest),
+                names=[name for name, each in self.parameters.items() if each in rest],
+                digests=functools.cache(lambda: b"".join(map(_digest_and_sketch, rest))),
             ),
+            device=device,
             remade=self.remade,
         )
 
@@ -176,11 +194,14 @@ def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) 
     return find
 
 
-def _second_moments(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Tensors | None:
-    """Adam's; None for other optimizers, and with amsgrad, which never forgets the largest."""
+def _adams(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
+    """Those whose second moments are averaged; none with amsgrad, which never forgets the largest."""
     adams = [each for each in optimizers if isinstance(each, Adam | AdamW)]
-    if optimizers[0] not in adams or any(group["amsgrad"] for each in adams for group in each.param_groups):
-        return None
+    is_plain = optimizers[0] in adams and not any(group["amsgrad"] for each in adams for group in each.param_groups)
+    return adams if is_plain else []
+
+
+def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Tensors:
     held = holders(adams)
     spare: dict[int, torch.Tensor] = {}  # for parameters that no Adam holds, or that have had no gradient yet
 
@@ -245,6 +266,10 @@ def _digest(frozen: Sequence[nn.Parameter]) -> str:
         kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
         found.update(f"{_shape(each)} ".encode() + kept.numpy().tobytes())
     return found.hexdigest()[:16]
+
+
+def _digest_and_sketch(tensor: nn.Parameter) -> bytes:
+    return bytes.fromhex(_digest([tensor]))[:HASH_BYTES] + sketch([sampled(tensor)], SKETCH_BYTES)
 
 
 def _shortened(names: Sequence[str]) -> Sequence[str]:

@@ -18,6 +18,7 @@ from torch import distributed, nn
 from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
+from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore
 from gossip.torch.parameters import user_model
 from gossip.torch.sampler import SwarmSampler
@@ -25,7 +26,7 @@ from gossip.torch.swarm import Swarm, hook_steps
 
 PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks would take silence for a crash
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
-SHARED = ("ticket", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
+SHARED = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
 RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid")
 
 
@@ -55,12 +56,13 @@ class Ranks:
         renormalise: bool = True,
         counts_steps: bool = True,
         shared_buffers: Sequence[str] = (),
+        rule: Rule | None = None,
     ) -> None:
         """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
         self.model, self.optimizer = model, optimizer
         self._group = group
         self._rank, self._ranks = distributed.get_rank(self._group), distributed.get_world_size(self._group)
-        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers)
+        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule)
         self._member: Swarm | None = None
         self._steps, self._shared_at = 0, time.monotonic()
         self.is_first = self._rank == 0  # the rank that exchanges
@@ -152,8 +154,9 @@ class Ranks:
         """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
         first = distributed.get_global_rank(self._group, 0)
         own = self._exchanged = (layout and self._exchanged.remade(*layout)) or self._exchanged
-        for tensors in own.tensors, own.momentum, own.second_moments:
-            if tensors is not None:
-                tensors.check()
-                for tensor in tensors.all():  # type: ignore[attr-defined]
-                    distributed.broadcast(tensor.data, first, group=self._group)
+        changed = own.device.changed() if own.device else []
+        for tensors in () if own.device else filter(None, (own.tensors, own.momentum, own.second_moments)):
+            tensors.check()
+            changed += tensors.all()  # type: ignore[attr-defined]
+        for tensor in changed:
+            distributed.broadcast(tensor.data, first, group=self._group)

@@ -18,6 +18,10 @@ from gossip.errors import SpecError
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.trainer import LoopTrainer
+from gossip.loop.user_model import UserModel
+from gossip.mixing.config import PolicyConfig
+from gossip.streaming.trainer import StreamedTrainer
 from gossip.torch.buffers import Buffers
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.parameters import user_model
@@ -46,7 +50,7 @@ def hook_steps(
     renormalise: bool = True,
     announces: bool = True,
 ) -> ExitStack:
-    """Make a loop's steps follow `ExternalTrainer.step_controls`, until the returned stack is closed.
+    """Make a loop's steps follow `LoopTrainer.step_controls`, until the returned stack is closed.
 
     on_step: called after each step of the last optimizer. announces: as for `Renormalisation`.
     """
@@ -97,7 +101,7 @@ class Swarm(LoopMember):
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
         self._buffers, self._buffers_at = Buffers(model, shared_buffers), 0.0
-        own = user_model(model, optimizers, loss, shared_buffers)
+        own = user_model(model, optimizers, loss, shared_buffers, options.rule)
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
             on_failure.callback(self._node.stop, "it could not join")
@@ -108,6 +112,11 @@ class Swarm(LoopMember):
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             on_failure.pop_all()
         _joined.add(model)
+
+    def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
+        if model.device is None:
+            return super()._new_trainer(model, seed, steps, policy)
+        return StreamedTrainer(model.device, model, seed, steps, policy)
 
     def _after_step(self) -> None:
         super()._after_step()

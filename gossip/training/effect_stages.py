@@ -15,6 +15,7 @@ import enum
 import errno
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -27,8 +28,9 @@ from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import Purpose
 from gossip.rule.low_rank import Projections
-from gossip.training.interface import AnyTrainer, Retaining, TrainerState
+from gossip.training.interface import AnyTrainer, NodeTrainer, Retaining, TrainerState
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
 # its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
@@ -54,6 +56,7 @@ class Stage(NamedTuple):
     work: Callable[[Any], Any]  # the previous stage's value -> the next stage's
 
 
+OnPart = Callable[[str, int, int], None]  # gets each part of every encoded body: kind, size, and size on the wire
 # (state, the node's notes) -> bytes written. Raises OSError.
 Save = Callable[[TrainerState, dict[str, Any]], int]
 
@@ -63,40 +66,16 @@ def keep_nothing(state: TrainerState, notes: dict[str, Any]) -> int:
     return 0
 
 
-class EffectStages:
-    """The chain of stages for every effect on one trainer."""
+class Stages(ABC):
+    """The chain of stages for every effect on one trainer. A subclass adds those that need the parameters."""
 
-    def __init__(
-        self,
-        trainer: AnyTrainer,
-        on_part: Callable[[str, int, int], None] = lambda kind, raw_bytes, wire_bytes: None,
-        save: Save = keep_nothing,
-    ) -> None:
-        """on_part: called with each part of every body that is encoded here: kind, size, and size on the wire.
-
-        save: called on the saver's thread with a copy of the state, or with the state itself above COPIED_BYTES_MAX.
-        """
-        self._trainer = trainer
-        self._replica = replica = trainer.replica
-        self._n_blocks, self._coder = replica.mixer.n_blocks, replica.mixer.coder
-        self._on_part = on_part
-        self._save = save
-        # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
-        is_copied = save is not keep_nothing and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
-        self._copy = trainer.state() if is_copied else None
-        self._is_written = threading.Event()  # not set while a state is written in place: it must not be replaced then
-        self._is_written.set()
+    def __init__(self, trainer: NodeTrainer, on_part: OnPart) -> None:
+        self._trainer, self._on_part, replica = trainer, on_part, trainer.replica
+        self.frozen_digests: Callable[[], bytes] = bytes  # the answer to Purpose.FROZEN
         self._chains: dict[type, Callable[[Any], list[Stage]]] = {
-            ev.PickBlocks: self._pick_blocks,
-            ev.Respond: self._respond,
-            ev.Apply: self._apply,
             ev.GiveUp: lambda e: [self._on_trainer(lambda: replica.give_up(e.exchange_id))],
             ev.Forget: lambda e: [self._on_trainer(lambda: replica.forget(e.exchange_id))],
             ev.ReadFragment: self._read_fragment,
-            ev.LoadFragment: self._load_fragment,
-            ev.TakeFragments: lambda e: [self._on_trainer(self._take_fragments)],
-            ev.DropFragments: lambda e: [self._on_trainer(lambda: replica.end_loading(is_whole=False))],
-            ev.RevertToCommon: lambda e: [self._on_trainer(replica.revert_to_common)],
             ev.CompareDonors: lambda e: [Stage(Where.TRAINER, lambda _: trainer.compare_donors(e.donors))],
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
             ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
@@ -106,18 +85,116 @@ class EffectStages:
             ev.Evaluate: self._evaluate,
             ev.TakeShared: lambda e: [self._on_trainer(lambda: trainer.take_shared(e.parcel))],
             ev.ShowWork: self._show_work,
-            ev.SaveCheckpoint: self._save_checkpoint,
         }
-        if isinstance(trainer, Retaining):
-            self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
-            self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         """The stages of an effect, in order. Each is called with what the one before returned, the first with None."""
         return self._chains[type(effect)](effect)
 
     def _scale_rate(self, factor: float) -> None:
-        self._trainer.rate_scale = self._replica.policy.rule_state.scale = factor
+        self._trainer.rate_scale = self._trainer.replica.policy.rule_state.scale = factor
+
+    @abstractmethod
+    def _fragment(self, effect: ev.ReadFragment) -> bytes | None:
+        """Its body; None if it cannot be given."""
+
+    def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
+        def read(_: None) -> ev.FragmentReady:
+            body = self.frozen_digests() if effect.purpose == Purpose.FROZEN else self._fragment(effect)
+            return ev.FragmentReady(effect.peer, effect.index, body)
+
+        # Not on the trainer's thread: a joining node would wait for steps to end, and not for the network.
+        return [Stage(Where.CODEC, read)]
+
+    def _answer_ready(self, effect: ev.Respond, body: bytes, done: MixStatistics) -> ev.AnswerReady:
+        share = min(1.0, done.is_followed * (done.blocks - done.failed) * BLOCK / self._trainer.replica.exchanged)
+        counts = done.blocks, done.failed, done.momentum_mixed
+        return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, done.relative_distance)
+
+    @staticmethod
+    def _mixed(exchange_id: int, done: MixStatistics) -> ev.Mixed:
+        return ev.Mixed(exchange_id, done.blocks, done.failed, done.momentum_mixed, done.relative_distance)
+
+    def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
+        def evaluate(_: None) -> ev.Evaluated:
+            found = self._trainer.evaluate(full=effect.full)
+            return ev.Evaluated(
+                found.accuracy,
+                found.loss,
+                len(found.predictions),
+                found.scores,
+                common=found.common,
+                balanced=found.balanced,
+            )
+
+        return [Stage(Where.TRAINER, evaluate)]
+
+    def _show_work(self, effect: ev.ShowWork) -> list[Stage]:
+        def encode(work: Work | str) -> ev.WorkReady:
+            if isinstance(work, str):
+                return ev.WorkReady(effect.peer, effect.number, None, work)
+            return ev.WorkReady(effect.peer, effect.number, encode_work(work))
+
+        return [Stage(Where.TRAINER, lambda _: self._trainer.show_work(effect.number)), Stage(Where.CODEC, encode)]
+
+    def _body(self, encoded: Encoded, projections: bytes = b"") -> bytes:
+        for part in encoded.parts:
+            self._on_part(*part)
+        if projections:
+            self._on_part("projections", len(projections), len(projections))
+        return attach(projections, encoded.body)
+
+    @staticmethod
+    def _on_trainer(work: Callable[[], None]) -> Stage:
+        return Stage(Where.TRAINER, lambda _: work())
+
+    @staticmethod
+    def _decode(effect: ev.Respond | ev.Apply | ev.LoadFragment, decode: Callable[[], Any]) -> Stage:
+        """A stage that decodes a peer's body. Where that fails the chain ends with PayloadUnreadable."""
+
+        def work(_: None) -> Any:
+            try:
+                return decode()
+            except PeerError as error:
+                return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
+
+        return Stage(Where.CODEC, work)
+
+
+class EffectStages(Stages):
+    """For a trainer whose parameters are a NumPy vector."""
+
+    _trainer: AnyTrainer
+
+    def __init__(
+        self,
+        trainer: AnyTrainer,
+        on_part: OnPart = lambda kind, raw_bytes, wire_bytes: None,
+        save: Save = keep_nothing,
+    ) -> None:
+        """save: called on the saver's thread with a copy of the state, or the state itself above COPIED_BYTES_MAX."""
+        super().__init__(trainer, on_part)
+        self._replica = replica = trainer.replica
+        self._n_blocks, self._coder = replica.mixer.n_blocks, replica.mixer.coder
+        self._save = save
+        # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
+        is_copied = save is not keep_nothing and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
+        self._copy = trainer.state() if is_copied else None
+        self._is_written = threading.Event()  # not set while a state is written in place: it must not be replaced then
+        self._is_written.set()
+        self._chains |= {
+            ev.PickBlocks: self._pick_blocks,
+            ev.Respond: self._respond,
+            ev.Apply: self._apply,
+            ev.LoadFragment: self._load_fragment,
+            ev.TakeFragments: lambda e: [self._on_trainer(self._take_fragments)],
+            ev.DropFragments: lambda e: [self._on_trainer(lambda: replica.end_loading(is_whole=False))],
+            ev.RevertToCommon: lambda e: [self._on_trainer(replica.revert_to_common)],
+            ev.SaveCheckpoint: self._save_checkpoint,
+        }
+        if isinstance(trainer, Retaining):
+            self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
+            self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
 
     # -- Exchanges -----------------------------------------------------------------------------------
 
@@ -164,11 +241,7 @@ class EffectStages:
 
         def encode(mixed: _Answered) -> ev.AnswerReady:
             answer, statistics, projections = mixed
-            body = self._body(self._coder.encode_answer(answer), projections)
-            counts = statistics.blocks, statistics.failed, statistics.momentum_mixed
-            averaged = (statistics.blocks - statistics.failed) * BLOCK if statistics.is_followed else 0
-            share = min(1.0, averaged / self._replica.frozen.exchanged)
-            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, statistics.relative_distance)
+            return self._answer_ready(effect, self._body(self._coder.encode_answer(answer), projections), statistics)
 
         return [self._decode(effect, decode), Stage(Where.TRAINER, mix), Stage(Where.CODEC, encode)]
 
@@ -182,14 +255,7 @@ class EffectStages:
 
         def mix(decoded: tuple[AnyAnswer, Projections | None]) -> ev.Mixed:
             answer, projections = decoded
-            statistics = self._replica.apply(exchange_id, answer, effect.peer, projections)
-            return ev.Mixed(
-                exchange_id,
-                statistics.blocks,
-                statistics.failed,
-                statistics.momentum_mixed,
-                statistics.relative_distance,
-            )
+            return self._mixed(exchange_id, self._replica.apply(exchange_id, answer, effect.peer, projections))
 
         return [self._decode(effect, decode), Stage(Where.TRAINER, mix)]
 
@@ -199,17 +265,9 @@ class EffectStages:
 
     # -- State ---------------------------------------------------------------------------------------
 
-    def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
-        def read(_: None) -> Fragment | None:
-            return self._replica.fragment(effect.index)
-
-        def encode(fragment: Fragment | None) -> ev.FragmentReady:
-            body = None if fragment is None else self._body(encode_fragment(fragment))
-            return ev.FragmentReady(effect.peer, effect.index, body)
-
-        # Not on the trainer's thread: with steps of 0.2 s a joining node on a connection of 100 mbit/s spent its time
-        # waiting for steps to end, not for the network.
-        return [Stage(Where.CODEC, read), Stage(Where.CODEC, encode)]
+    def _fragment(self, effect: ev.ReadFragment) -> bytes | None:
+        fragment = self._replica.fragment(effect.index)
+        return None if fragment is None else self._body(encode_fragment(fragment))
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
         index = effect.header.number
@@ -251,57 +309,6 @@ class EffectStages:
         """Set our state aside, once a checkpoint that is written in place is done. No steps are made meanwhile."""
         self._is_written.wait(WRITTEN_WITHIN_S)
         self._replica.begin_loading()
-
-    # -- Held-out accuracy -----------------------------------------------------------------------------
-
-    def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
-        def evaluate(_: None) -> ev.Evaluated:
-            found = self._trainer.evaluate(full=effect.full)
-            return ev.Evaluated(
-                found.accuracy,
-                found.loss,
-                len(found.predictions),
-                found.scores,
-                common=found.common,
-                balanced=found.balanced,
-            )
-
-        return [Stage(Where.TRAINER, evaluate)]
-
-    # -- Audits ----------------------------------------------------------------------------------------
-
-    def _show_work(self, effect: ev.ShowWork) -> list[Stage]:
-        def encode(work: Work | str) -> ev.WorkReady:
-            if isinstance(work, str):
-                return ev.WorkReady(effect.peer, effect.number, None, work)
-            return ev.WorkReady(effect.peer, effect.number, encode_work(work))
-
-        return [Stage(Where.TRAINER, lambda _: self._trainer.show_work(effect.number)), Stage(Where.CODEC, encode)]
-
-    # -- Helpers -----------------------------------------------------------------------------------------
-
-    def _body(self, encoded: Encoded, projections: bytes = b"") -> bytes:
-        for part in encoded.parts:
-            self._on_part(*part)
-        if projections:
-            self._on_part("projections", len(projections), len(projections))
-        return attach(projections, encoded.body)
-
-    @staticmethod
-    def _on_trainer(work: Callable[[], None]) -> Stage:
-        return Stage(Where.TRAINER, lambda _: work())
-
-    @staticmethod
-    def _decode(effect: ev.Respond | ev.Apply | ev.LoadFragment, decode: Callable[[], Any]) -> Stage:
-        """A stage that decodes a peer's body. Where that fails the chain ends with PayloadUnreadable."""
-
-        def work(_: None) -> Any:
-            try:
-                return decode()
-            except PeerError as error:
-                return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
-
-        return Stage(Where.CODEC, work)
 
 
 def ends_here(value: Any) -> bool:

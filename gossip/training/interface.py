@@ -15,9 +15,11 @@ from typing import Any, Protocol, runtime_checkable
 from numpy.typing import NDArray
 
 from gossip.codec.work import Work
+from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.replica import Replica
 from gossip.models.interface import Evaluation
 from gossip.protocol.interface import events as ev
+from gossip.rule import Rule
 
 
 @dataclass(slots=True)
@@ -45,13 +47,32 @@ class ExchangeCpu:
     codec_s: float = 0.0
 
 
-class AnyTrainer(Protocol):
+class AnyReplica(Protocol):
+    """A node's side of every exchange, as far as it is the same in mixing/replica.py and streaming/exchanges.py."""
+
+    rule: Rule
+    policy: ExchangePolicy
+    exchanged: int  # parameters
+    shares_momentum: bool
+
+    @property
+    def fragments(self) -> int: ...
+    @property
+    def has_second_moments(self) -> bool: ...
+    @property
+    def relative_distance(self) -> float: ...
+    @property
+    def failed_share(self) -> float: ...
+    def give_up(self, exchange_id: int) -> None: ...
+    def forget(self, exchange_id: int) -> None: ...
+
+
+class NodeTrainer(Protocol):
     """Changes a model's parameters, step by step. Nothing here waits for the network or for another node.
 
     Methods are called on the trainer's thread, unless they say otherwise. Numbers may be read on any thread.
     """
 
-    replica: Replica  # the parameters, x: float32[n * BLOCK], and this node's side of every exchange
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
@@ -61,6 +82,9 @@ class AnyTrainer(Protocol):
     rate_scale: float  # factor on it
 
     meanwhile: Callable[[], None]  # for a long step to call now and then: serves exchanges, which changes x
+
+    @property
+    def replica(self) -> AnyReplica: ...
 
     @property
     def steps(self) -> int:
@@ -105,6 +129,12 @@ class AnyTrainer(Protocol):
     def show_work(self, number: int) -> Work | str:
         """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
 
+
+class AnyTrainer(NodeTrainer, Protocol):
+    """One whose parameters are a NumPy vector."""
+
+    replica: Replica  # the parameters, x: float32[n * BLOCK], and this node's side of every exchange
+
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """A copy of what a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
 
@@ -121,10 +151,10 @@ class Retaining(Protocol):
     def retain(self, labels: tuple[int, ...]) -> None: ...
 
 
-def steps_done(trainer: AnyTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
+def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
     """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    measured = step_cpu_s, exchange_cpu_s, trainer.replica.mixer.relative_distance
+    measured = step_cpu_s, exchange_cpu_s, trainer.replica.relative_distance
     controls = trainer.replica.policy.controls
     return ev.StepsDone(*done, *measured, controls.share, controls.heterogeneity, controls.second_moments)

@@ -92,6 +92,7 @@ MOVED = {
     "gossip.live.whereabouts": "gossip.live.find_swarm",
     "gossip.locks": "gossip.util.locks",
     "gossip.loop.coming_back": "gossip.loop.resuming",
+    "gossip.loop.others_models": "gossip.loop.downloads",
     "gossip.loop.outside": "gossip.loop.external_trainer",
     "gossip.loop.short_steps": "gossip.rule.rule",
     "gossip.loop.workers": "gossip.live.workers",

@@ -13,9 +13,17 @@ import pytest
 from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.live import fetcher
 from gossip.live.fetcher import WINDOW, Fetcher, Timeouts
-from gossip.loop.others_models import MeanOfModels
+from gossip.loop.downloads import Download
 from gossip.net import wire
-from gossip.protocol.interface.messages import PIECE_BYTES, VERSION, Header, PayloadKind, Refusal, WorkRequest
+from gossip.protocol.interface.messages import (
+    PIECE_BYTES,
+    VERSION,
+    FragmentRequest,
+    Header,
+    PayloadKind,
+    Refusal,
+    WorkRequest,
+)
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
 SPEC, PEER = b"spechash", b"p" * 32
@@ -125,5 +133,7 @@ def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
 
     transport: Any = ScriptedTransport(answer)
     links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
-    mean, models = MeanOfModels(np.zeros(256, np.float32), transport, SPEC, [("127.0.0.1:1", PEER)], links).fetch(5.0)
-    assert models == 2 and mean == pytest.approx(2.0, abs=0.05)
+    found: list[Any] = []
+    download = Download(transport, SPEC, links, [FragmentRequest(0)], lambda *given: found.append(given))
+    download.run([("127.0.0.1:1", PEER)], lambda: transport.now < 5.0)
+    assert found == [(PEER, 0, body)]

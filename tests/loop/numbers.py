@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from gossip.loop.mirror import Vector
-from gossip.loop.model_sync import UserModel
 from gossip.loop.node import LoopOptions
+from gossip.loop.user_model import UserModel
 
 
 class Weights:

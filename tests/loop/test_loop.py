@@ -329,19 +329,22 @@ def test_a_loops_node_reaches_members_by_its_detour(tmp_path: Path, monkeypatch:
             given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
             with LoopMember(model(own), given, 0, "b") as other:
                 assert own.w.mean() == pytest.approx(4.0, abs=0.2)
-                assert other._node.mean_with(np.zeros(768, np.float32), 30.0)[0][0] == pytest.approx(2.0, abs=0.1)
+                own.w[:] = 0.0
+                with other._trainer.holding_mean(other._node, 30.0):
+                    assert own.w[0] == pytest.approx(2.0, abs=0.1)
 
 
 def test_the_mean_includes_a_member_that_nobody_can_dial(tmp_path: Path) -> None:
     """The other member only dials out, as behind NAT. A member that is alone holds the mean of all."""
-    with LoopMember(model(Weights(start=4.0)), options(tmp_path / "a"), 10**6, "a") as first:
+    with LoopMember(model(own := Weights(start=4.0)), options(tmp_path / "a"), 10**6, "a") as first:
         with warnings.catch_warnings(action="error"), first.mean() as models:
             assert models == 1
         given = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b")
         with LoopMember(model(Weights()), given, 0, "b"):
             wait_until(lambda: first.members == 2)
-            mean, models = first._node.mean_with(np.zeros(768, np.float32), 30.0)
-            assert (mean[0], models) == (pytest.approx(2.0, abs=0.1), 2)
+            own.w[:] = 0.0
+            with first._trainer.holding_mean(first._node, 30.0) as models:
+                assert (own.w[0], models) == (pytest.approx(2.0, abs=0.1), 2)
             with (
                 pytest.warns(match="could not reach 1 of the 2 members.*own parameters") as said,
                 first.mean(within_s=0.0) as models,

@@ -14,8 +14,8 @@ import pytest
 from gossip.loop import member as members
 from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.member import LoopMember
-from gossip.loop.model_sync import UserModel
 from gossip.loop.sketches import are_near, sketch
+from gossip.loop.user_model import UserModel
 from tests.loop.numbers import Weights, model, options
 
 

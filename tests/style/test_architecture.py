@@ -42,10 +42,11 @@ MAY_IMPORT = {
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training util",
-    "torch": "codec kernels live.node_folder loop mixing protocol rule",
+    "streaming": "codec kernels loop mixing protocol.interface rule training util",
+    "torch": "codec kernels live.node_folder loop mixing protocol rule streaming",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
-    "rule training ui util loop.external_trainer loop.model_sync",
+    "rule training ui util loop.external_trainer loop.user_model",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
     "training ui util",
     "apps": "",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -37,3 +38,21 @@ def test_digits_and_their_second_use(tmp_path: Path) -> None:
 def test_a_text(tmp_path: Path) -> None:
     (tmp_path / "book.txt").write_text("the cat sat on the mat, and the dog sat on the cat. " * 400)
     assert float(last_line(tmp_path, "text.py", "book.txt", "--steps", "70").removeprefix("loss ")) < 1.0
+
+
+@pytest.mark.parametrize("more", [[], ["--full"]])
+def test_a_language_model_is_fine_tuned_and_saved(tmp_path: Path, more: list[str]) -> None:
+    transformers, _ = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    transformers.set_seed(1)
+    config = transformers.GPT2Config(vocab_size=384, n_positions=128, n_embd=32, n_layer=1, n_head=2)
+    (start := transformers.GPT2LMHeadModel(config)).save_pretrained(tmp_path / "tiny")
+    transformers.ByT5Tokenizer().save_pretrained(tmp_path / "tiny")
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes" / "a.txt").write_text("the cat sat in the café. " * 60, encoding="utf-16")
+    (tmp_path / "b.txt").write_text("the dog sat in the café. " * 60, encoding="utf-8-sig")
+    options = "--model", "tiny", "--steps", "20", "--rate", "0.01", "--save", "out", *more
+    before, after = re.findall(r"\d\.\d+", last_line(tmp_path, "language_model.py", "notes", "b.txt", *options))
+    assert float(after) < float(before) - 0.1
+    saved = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out").transformer
+    assert not saved.h[0].mlp.c_fc.weight.equal(start.transformer.h[0].mlp.c_fc.weight)
+    assert saved.wpe.weight.equal(start.transformer.wpe.weight) == (not more)

@@ -49,8 +49,11 @@ SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many tim
 class FinalAveraging:
     """Decides when to exchange and with whom, and when the models agree well enough."""
 
-    def __init__(self, membership: Membership, exchanges: int = 1) -> None:
-        """exchanges: how many exchanges the whole model takes."""
+    def __init__(self, membership: Membership, exchanges: int = 1, by_download: bool = False) -> None:
+        """exchanges: how many the whole model takes. by_download: none are begun, and the node waits for `release`."""
+        self.averaged = 0  # exchanges so far
+        self.is_cut_short = False  # it has ended for lack of answers
+        self._by_download, self._is_released, self._averaged_at = by_download, False, -math.inf
         self.exchanges = exchanges
         self._membership = membership
         self._began_at = math.inf
@@ -87,9 +90,15 @@ class FinalAveraging:
         theirs = [status.run_s / status.step for status in trained if status.step > 0]
         self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(theirs, default=0.0)))
 
+    def release(self) -> None:
+        """The trainer needs the other members no longer."""
+        self._is_released = True
+
     def on_averaged(self, peer: bytes, now: float, has_answered: bool) -> None:
         """An exchange with `peer` has changed our model. has_answered: the peer began it, and we answered."""
+        self.averaged += self.has_begun
         if self._plan and peer == self._plan.partner:
+            self._averaged_at = now
             self._plan.on_averaged(peer)
             if has_answered:
                 self._answered_at = now
@@ -119,6 +128,8 @@ class FinalAveraging:
 
     def should_exchange(self, round_trip_s: float, chance: float, now: float) -> bool:
         """Should an exchange begin now? chance: a random number from 0 to below 1."""
+        if self._by_download:
+            return False
         apart_s, self._round_trip_s = min(APART * round_trip_s, APART_MAX_S), round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
             self._exchange_at = now + APART_MAX_S * (0.5 + chance)
@@ -134,11 +145,15 @@ class FinalAveraging:
 
     def is_over(self, linked: Iterable[bytes], now: float) -> bool:
         """Have all partners stopped training, and do our models agree? Also True if there is nobody to wait for."""
-        if not self.has_begun:
-            return False
+        if not self.has_begun or self._by_download:
+            return self.has_begun and self._is_released
         others = list(self._membership.alive())
         patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
-        if all(member.status.phase == Phase.DONE for member in others) or now - self._began_at > patience_s:
+        if all(member.status.phase == Phase.DONE for member in others):
+            return True
+        # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
+        if now - self._began_at > patience_s and (self.exchanges == 1 or now - self._averaged_at > patience_s):
+            self.is_cut_short = self._plan is not None or self.averaged < EXCHANGES * self.exchanges
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.
         members = self._membership.members

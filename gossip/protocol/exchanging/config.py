@@ -24,6 +24,7 @@ class PaceConfig:
     # heterogeneity, with a scaled learning rate, and where bytes set the pace. Higher takes time from steps.
     cpu_share: float = 0.05
     cpu_share_max: float = 0.15
+    cpu_share_streamed: float = 0.1  # in its place for a streamed model, which has work for any share
     # The cost model (analysis/bench/exchange_cost.py). Too high values make exchanges rarer than necessary.
     loop_factor: float = 2.0  # CPU time of an exchange over what the workers measure: sockets take as much again
     fixed_share: float = 0.25  # fixed CPU time, as a share of the model: measured 0.15 ms + 0.57 ms x blocks

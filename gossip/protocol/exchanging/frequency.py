@@ -34,6 +34,7 @@ class Measurements:
     share: float = USUAL_SHARE  # of the model to offer per step, as the update rule asks
     share_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it
     cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
+    slots_max: int = OPEN_MAX  # exchanges that may be open at once; they share the congestion window
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
 
@@ -84,7 +85,9 @@ def decide(
     else:
         every, why = every_steps, f"every {every_steps} steps as the experiment says"
     share = blocks or min(largest, max(config.blocks_min, figures.share * every))
-    slots = min(OPEN_MAX, 1 + math.ceil(2 * delay_steps / every))  # 1 more: some messages take longer than others
+    slots = min(
+        figures.slots_max, 1 + math.ceil(2 * delay_steps / every)
+    )  # 1 more: some messages take longer than others
     pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
     pace = _within_cap(pace, figures, every_steps, blocks, config)
     pace = _within_window(pace, figures, every_steps, blocks, config)
@@ -148,7 +151,7 @@ def _within_cap(
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
     if pinned_blocks is not None and blocks < pinned_blocks:
         why += f"; {pinned_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
-    return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
+    return replace(pace, every_steps=every, blocks=blocks, slots=figures.slots_max, by_bytes=True, why=why)
 
 
 def _within_window(
@@ -156,16 +159,16 @@ def _within_window(
 ) -> Decision:
     """Where open exchanges would exceed the congestion window: more and smaller ones, each begun when one completes."""
     size = pace.blocks * figures.whole_bytes
-    slots = OPEN_MAX if figures.is_link_slow else pace.slots
+    slots = figures.slots_max if figures.is_link_slow else pace.slots
     if slots * size <= figures.window_bytes:
         return replace(pace, slots=slots, by_bytes=pace.by_bytes or figures.is_link_slow)
     if pinned_blocks is not None:
         slots = max(1, int(figures.window_bytes / size))
         return replace(pace, slots=slots, by_bytes=True)
-    blocks = min(pace.blocks, figures.window_bytes / OPEN_MAX / figures.whole_bytes)
+    blocks = min(pace.blocks, figures.window_bytes / figures.slots_max / figures.whole_bytes)
     every = pinned or _steps_between(pace, blocks, pace.every_steps, figures, config)
     why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
-    return replace(pace, every_steps=every, blocks=blocks, slots=OPEN_MAX, by_bytes=True, why=why)
+    return replace(pace, every_steps=every, blocks=blocks, slots=figures.slots_max, by_bytes=True, why=why)
 
 
 def _steps_between(wanted: Decision, blocks: float, most: int, figures: Measurements, config: PaceConfig) -> int:

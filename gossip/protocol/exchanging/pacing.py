@@ -69,6 +69,8 @@ class PaceSettings(Protocol):
     @property
     def upload_bytes_per_s(self) -> float: ...
     @property
+    def is_streamed(self) -> bool: ...
+    @property
     def thresholds(self) -> ExchangeConfig: ...
 
 
@@ -95,8 +97,12 @@ class Pacing:
         scale: RateScale | None = None,
     ) -> None:
         self._scale = scale if scale is not None and scale.is_applied else None
+        # An exchange of a streamed model has a high fixed cost, so one at a time gets the whole congestion window.
+        self._is_streamed, self._slots = settings.is_streamed, 1 if settings.is_streamed else OPEN_MAX
         thresholds = settings.thresholds
         self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
+        if settings.is_streamed:
+            self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
         self._busy_queue_s = thresholds.congestion.ours_target_s
         self.bucket = TokenBucket(settings.upload_bytes_per_s, settings.thresholds.congestion)
         self.windows = CongestionWindows(settings.thresholds.congestion)
@@ -111,7 +117,7 @@ class Pacing:
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
-            slots=OPEN_MAX,
+            slots=self._slots,
             with_momentum=settings.every_steps <= self._momentum_steps_max,
         )
         self._exchanges = exchanges
@@ -201,7 +207,7 @@ class Pacing:
             return blocks
         if self.decision.by_bytes:
             most = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
-            blocks = min(most, self.windows.ours.bytes / OPEN_MAX / self._whole_bytes)
+            blocks = min(most, self.windows.ours.bytes / self._slots / self._whole_bytes)
         elif not window.has_queued:
             return blocks
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
@@ -260,7 +266,7 @@ class Pacing:
     @property
     def _open_per_peer(self) -> int:
         """How many of the open exchanges are with one peer, if all peers are chosen alike."""
-        return math.ceil(OPEN_MAX / max(1, self.windows.peers))
+        return math.ceil(self._slots / max(1, self.windows.peers))
 
     @property
     def _momentum_cost(self) -> float:
@@ -273,7 +279,7 @@ class Pacing:
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
-        cut_to = (OPEN_MAX * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
+        cut_to = (self._slots * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
         self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, cut_to)
 
     def _is_first_cost_known(self) -> bool:
@@ -289,15 +295,17 @@ class Pacing:
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
+        step_cpu_s = done.step_cpu_s or done.step_s  # in a user's loop, a pause counts as one long step
         self.figures = Measurements(
             step_s=self._average(self.figures.step_s, done.step_s),
-            step_cpu_s=self._average(self.figures.step_cpu_s, done.step_cpu_s or done.step_s),
+            step_cpu_s=self._average(min(self.figures.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
             whole_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             window_bytes=self.windows.total_bytes,
-            is_link_slow=self.windows.has_queued,
+            is_link_slow=self.windows.has_queued or self._is_streamed,
+            slots_max=self._slots,
             share=done.share,
             share_wanted=self._scale.share_per_step() if self._scale else 0.0,
             cpu_share=max(self._config.cpu_share, done.heterogeneity * self._config.cpu_share_max),

@@ -365,6 +365,8 @@ class ReadFragment:
 
     peer: bytes
     index: int
+    start: bytes = b""  # and purpose: as in the FragmentRequest
+    purpose: int = 0
 
 
 @dataclass(frozen=True, slots=True)

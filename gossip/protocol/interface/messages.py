@@ -35,6 +35,7 @@ PIECE_BYTES = 1 << 15  # of a chunk, in one payload: an exchange that waits behi
 SHARED_BYTES_MAX = 16 << 20  # of the samples that a member shares
 SHARED_MAX = 224  # members that share samples
 DIGEST_BYTES = 16
+START_DIGEST_BYTES = 8  # of a fragment's starting weights, and of the members in a final mean
 HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of the 65,536 bytes of a control message
 NAME_CHARS_MAX = 40  # of the name that a person chooses
 VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
@@ -76,6 +77,15 @@ class Phase(enum.IntEnum):
     SETTLING = 2  # final averaging: the run is over, the node exchanges but does not train
     DONE = 3
     PAUSED = 4  # has a model and exchanges, but trains only when the owner says so
+
+
+class Purpose(enum.IntEnum):
+    """Why a fragment is asked for. Version 0.4.0 ignores it."""
+
+    JOIN = 0
+    MEAN = 1  # more precisely
+    FINAL = 2  # the same, but only once the model no longer changes
+    FROZEN = 3  # in its place, digests of the frozen tensors (loop/frozen_part.py)
 
 
 class Feature(enum.IntEnum):
@@ -149,12 +159,14 @@ class Status:
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
     relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
     cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
+    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (streaming/final_mean.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
         _require(
             len(self.unfrozen) <= UNFROZEN_BYTES_MAX
             and len(self.frozen_sketch) <= FROZEN_SKETCH_BYTES_MAX
+            and len(self.final_mean) <= START_DIGEST_BYTES
             and len(self.buffer_sketch) <= BUFFER_SKETCH_BYTES_MAX,
             "the description of a model is too long",
         )
@@ -263,9 +275,12 @@ class FragmentRequest:
     """Asks for a fragment of the receiver's model. Answered by a FRAGMENT payload or a Refusal."""
 
     index: int
+    start: bytes = b""  # a digest of its starting weights, from a node that reads codec/difference.py
+    purpose: int = Purpose.JOIN
 
     def __post_init__(self) -> None:
-        _require(0 <= self.index < 2**16, "a fragment index is out of range")
+        _require(0 <= self.index < 2**20, "a fragment index is out of range")
+        _require(len(self.start) <= START_DIGEST_BYTES and 0 <= self.purpose < 256, "not a digest and a purpose")
 
 
 @dataclass(frozen=True, slots=True)

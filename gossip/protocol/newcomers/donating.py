@@ -20,6 +20,7 @@ JOINERS_MAX = 4  # newcomers served at once
 # 133,600 bytes at most, so a donor holds at most 1.6 MB for newcomers.
 FOR_ONE_MAX = 3
 SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
+DIFFERENCES_MAX = 16  # in place of FOR_ONE_MAX: a difference may have as few as 9 kB
 SLOT_IDLE_S = 5.0  # a newcomer without a request for this long loses its slot; one that trains loses it at once
 NAMES_MAX = 4  # other donors named in one refusal
 
@@ -48,19 +49,30 @@ class Donor:
         """Newcomers that have a slot."""
         return list(self._asked_at)
 
-    def on_request(self, peer: bytes, index: int, able: bool, now: float, in_debt: bool = False) -> list[Effect]:
+    def on_request(
+        self,
+        peer: bytes,
+        index: int,
+        able: bool,
+        now: float,
+        in_debt: bool = False,
+        *,
+        start: bytes = b"",
+        purpose: int = 0,
+    ) -> list[Effect]:
         """able: this node holds a state itself. in_debt: its upload cap is spent; another donor may have bytes left."""
         if not able or index >= self._fragments:
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if able else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
-        if in_debt or not has_slot or self._in_work()[peer] >= FOR_ONE_MAX or len(self._serving) >= SERVING_MAX:
+        for_one, for_all = (DIFFERENCES_MAX, JOINERS_MAX * DIFFERENCES_MAX) if start else (FOR_ONE_MAX, SERVING_MAX)
+        if in_debt or not has_slot or self._in_work()[peer] >= for_one or len(self._serving) >= for_all:
             self._refused_in_debt_at = now if in_debt else self._refused_in_debt_at
             note = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
             return [note, self._refuse(peer, index, "BUSY")]
         self._asked_at[peer] = now
         self._serving.append((peer, index))
-        return [ReadFragment(peer, index)]
+        return [ReadFragment(peer, index, start, purpose)]
 
     def is_awaited(self, now: float) -> bool:
         """Was a newcomer refused lately because the upload cap was spent? It will ask again."""

@@ -24,11 +24,13 @@ from itertools import islice
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import doubtful, liars
 from gossip.protocol.run_state.progress import RunProgress
 
 DONORS = 2  # asked at the same time
 WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue
+WINDOW_BYTES = 250_000  # more are open where differences are so small
 SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
 AUDITED = 2  # fragments that are requested from COPIES donors, to compare them
 COPIES = 2
@@ -68,6 +70,7 @@ class _DonorRecord:
     rest_until: float = -math.inf
     rest_s: float = REST_FIRST_S
     is_distrusted: bool = False
+    window: int = WINDOW
 
     def on_fragment(self, asked_at: float, now: float) -> None:
         """A fragment came: update the timeout, and end the back-off. The first one is timed from its request."""
@@ -97,8 +100,13 @@ class Joiner:
         membership: Membership,
         rng: random.Random,
         is_out_of_reach: Callable[[bytes, float], bool] = lambda peer, now: False,
+        digests: Sequence[bytes] = (),
     ) -> None:
-        """is_out_of_reach: is there no way to a link with this member? It is then not waited for as a second donor."""
+        """is_out_of_reach: is there no way to a link with this member? It is then not waited for as a second donor.
+
+        digests: of our starting weights, by fragment, to ask for differences.
+        """
+        self._digests = digests
         self._is_out_of_reach = is_out_of_reach
         self._membership = membership
         self._rng = rng
@@ -126,6 +134,11 @@ class Joiner:
     def donors(self) -> dict[bytes, int]:
         """Donor -> number of fragments it gave."""
         return dict(Counter(peer for copies in self._copies for peer in copies))
+
+    @property
+    def share(self) -> float:
+        """Of the fragments that have arrived, 0 to 1."""
+        return 1.0 - self._without_copy / max(1, len(self._copies))
 
     def in_use(self) -> list[bytes]:
         """Donors with open requests."""
@@ -185,6 +198,9 @@ class Joiner:
         effects = self._overtaken(peer, record, index) if record is not None and was_asked else []
         if record is not None and was_asked:
             record.on_fragment(record.asked.pop(index), now)
+            if self._digests:
+                fitting = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.fragment_s))
+                record.window = max(WINDOW, min(DIFFERENCES_MAX, int(fitting)))
         if not (was_asked or is_late) or not self._needs(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
         if is_late and index in self._missing:
@@ -315,17 +331,17 @@ class Joiner:
         self._rng.shuffle(others)
         donors = ([peer for peer in able if peer in in_use] + others)[:DONORS]
         effects: list[Effect] = []
-        for turn in range(WINDOW * len(donors)):
+        for turn in range(DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
             record = self._donor_records.setdefault(donor, _DonorRecord())
             # One request shows whether a new donor serves us. A slow one gets no more: they would delay its probes.
-            window = WINDOW if 0 < record.fragment_s < SLOW_S else 1
+            window = record.window if 0 < record.fragment_s < SLOW_S else 1
             if len(record.asked) < window and self._wants(donor):
                 copies = [index for index in self._audited if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._missing.popleft()
                 record.progress_at = record.progress_at if record.asked else now
                 record.asked[index] = now
-                effects.append(Send(donor, FragmentRequest(index)))
+                effects.append(Send(donor, FragmentRequest(index, self._digests[index] if self._digests else b"")))
         return effects
 
     def _ask_members(self, now: float, linked: list[bytes]) -> list[Effect]:

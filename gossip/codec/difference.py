@@ -1,0 +1,74 @@
+"""Encodes a fragment of a model as its difference from starting weights that both sides have, or from 0.
+
+Each block is rounded to 2^bits evenly spaced levels; with one bit these are its signs. The spacing is then scaled so
+that the error is orthogonal to the difference (EDEN, Vargaftik et al. 2022, arXiv 2108.08842). The least-squares scale
+would give up a third of what was learnt, while noise of the same size hardly changes the loss.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip.codec.bits import pack_bits, take_array, take_bits
+from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
+from gossip.codec.interface import Vector
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+
+NAME, BITS_MAX = "difference", 16
+_PREFIX = join(*name_parts(NAME)).body
+
+
+class Difference(NamedTuple):
+    """values: float32[n, BLOCK]. noise: float32[n], the rms of each block's rounding error, estimated."""
+
+    values: Vector
+    noise: Vector
+    is_from_start: bool  # else from 0
+
+
+def bits_for(values: Vector, noise: float) -> int:
+    """The fewest bits that round finite values, float32[n, BLOCK], with an rms error of about `noise` at most."""
+    peak = math.sqrt(np.square(np.abs(values).max(1)).mean())
+    return min(BITS_MAX, math.ceil(math.log2(max(2.0, peak / math.sqrt(3) / max(noise, 1e-30)))))
+
+
+def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
+    """values: float32[n, BLOCK], finite. A block takes 4 + 32 x bits bytes, and hardly any if it is all 0."""
+    half, peaks = 2 ** (bits - 1), np.abs(values).max(1)
+    scaled = values * (half / np.maximum(peaks, np.float32(1e-30)))[:, None]
+    levels = np.floor(scaled).clip(-half, half - 1) + np.float32(0.5)
+    squares, products = (np.einsum("ij,ij->i", scaled, each) for each in (scaled, levels))
+    spacing = peaks / half * squares / np.maximum(products, np.float32(1e-30))
+    symbols = (levels + half).astype(np.uint16).ravel()
+    return join(
+        *name_parts(NAME),
+        Part("form", bytes([bits, is_from_start]), is_uniform=True),
+        Part("spacing", spacing.astype("<f4").tobytes()),
+        *(Part("difference", pack_bits(symbols & (1 << bit) != 0)) for bit in range(bits)),
+    )
+
+
+def is_difference(body: bytes) -> bool:
+    """False for the format of fragment.py, the only one that version 0.4.0 sends."""
+    return body.startswith(_PREFIX)
+
+
+def decode_difference(body: bytes, blocks: int) -> Difference:
+    """Raises PeerError("DECODE_FAILED")."""
+    reader = Reader(body).of_codec(NAME)
+    bits, is_from_start = reader.take("form", 2)
+    if not 0 < bits <= BITS_MAX:
+        raise malformed(f"a difference of {bits} bits, expected 1 to {BITS_MAX}")
+    spacing = take_array(reader, "spacing", blocks, "<f4")
+    if not np.all((spacing >= 0) & (spacing <= 4 * MAGNITUDE_MAX / 2**bits)):
+        raise malformed(f"spacing: a value beyond {MAGNITUDE_MAX:.0f}, negative or not finite")
+    symbols = np.zeros(blocks * BLOCK, np.uint16)
+    for bit in range(bits):
+        symbols |= take_bits(reader, "difference", symbols.size).astype(np.uint16) << bit
+    reader.end()
+    values = symbols.reshape(blocks, BLOCK).astype(np.float32) - np.float32(2 ** (bits - 1) - 0.5)
+    values *= spacing[:, None]
+    return Difference(values, spacing / np.float32(math.sqrt(12)), bool(is_from_start))

@@ -1,0 +1,33 @@
+"""Decides which models are streamed, and refuses those that are too large before anything is allocated for them."""
+
+from __future__ import annotations
+
+from gossip.codec.lattice import Lattice
+from gossip.codec.offer import MODEL_BLOCKS_MAX
+from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.rule import Rule
+from gossip.rule.low_rank import MODEL_MAX
+from gossip.util.limits import available_memory
+
+STREAMED_ABOVE = MODEL_MAX  # values; a smaller model has a copy, which low-rank averaging needs
+STREAMED_MAX, COPIED_MAX = 16_000_000_000, MODEL_BLOCKS_MAX * BLOCK
+STREAMED_BYTES, COPIED_BYTES = 0.5, 20  # of memory for each value, at most
+ADVICE = "freeze some layers, or train adapters such as LoRA"
+
+
+def is_streamed(values: int, rule: Rule | None) -> bool:
+    """For a model with so many exchanged values. Raises SpecError if it is beyond a limit, or the memory that is free.
+
+    A user's own rule or codec is given the whole vector, so it needs a copy. rule: None asks for a copy too.
+    """
+    streams = values > STREAMED_ABOVE and type(rule) is Rule and type(rule.codec) is Lattice
+    if values > (most := STREAMED_MAX if streams else COPIED_MAX):
+        why = "" if streams else " with a rule or codec of your own"
+        raise SpecError(f"this model trains {values:,} parameters; expected at most {most:,}{why}: {ADVICE}")
+    if (needed := values * (STREAMED_BYTES if streams else COPIED_BYTES)) > (free := available_memory()):
+        raise SpecError(
+            f"exchanging {values:,} parameters takes {needed / 1e9:.2f} GB of memory beside the model, and "
+            f"{free / 1e9:.2f} GB are free: {ADVICE}"
+        )
+    return streams

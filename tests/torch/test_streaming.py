@@ -1,0 +1,201 @@
+"""Live members whose models are streamed, as large ones are: joining, the mean, coming back, the end, and limits."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.codec import Float32  # noqa: E402
+from gossip.errors import GossipError  # noqa: E402
+from gossip.rule import Rule  # noqa: E402
+from gossip.torch import join  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+MODEL_BYTES = 4 * 2**20
+
+
+class Member:
+    """Its data move every weight in a direction of its own."""
+
+    def __init__(self, folder: Path, seed: int, dtype: Any) -> None:
+        torch.manual_seed(seed)
+        self.model, self.folder = torch.nn.Linear(1024, 1024, bias=False, dtype=dtype), folder
+        self.optimizer, self.start = torch.optim.Adam(self.model.parameters(), 1e-5), self.x
+        torch.manual_seed(ord(folder.name))
+        self.model.weight.grad = torch.randn_like(self.model.weight)
+
+    @property
+    def x(self) -> Any:
+        return self.model.weight.detach().float().clone()
+
+    def join(self, ticket: str = "", **more: Any) -> Member:
+        self.swarm = join(self.model, self.optimizer, ticket, listen="tcp://127.0.0.1:0", folder=self.folder, **more)
+        return self
+
+    def step(self, steps: int) -> Member:
+        for _ in range(steps):
+            self.optimizer.step()
+            time.sleep(0.01)
+        return self
+
+    def finish(self) -> None:
+        with self.swarm:
+            while not self.swarm.is_over:
+                self.step(1)
+            self.last = self.x
+
+    def received(self) -> float:
+        """As a share of the model in float32."""
+        return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
+
+
+New = Callable[..., Member]
+
+
+@pytest.fixture
+def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[New]:
+    def make(name: str, seed: int = 0, dtype: Any = torch.float32) -> Member:
+        made.append(Member(tmp_path / name, seed, dtype))
+        return made[-1]
+
+    monkeypatch.setattr("gossip.streaming.limits.STREAMED_ABOVE", 0)
+    made: list[Member] = []
+    yield make
+    for member in made:
+        if hasattr(member, "swarm"):
+            member.swarm._node.stop("the test is over")
+
+
+def until(is_so: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 30
+    while not is_so():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def finish(*members: Member) -> None:
+    until(lambda: all(each.swarm.members == len(members) for each in members))
+    with ThreadPoolExecutor(len(members)) as pool:
+        list(pool.map(Member.finish, members))
+
+
+@pytest.mark.parametrize(("seed", "share_max"), [(0, 0.05), (1, 0.4)])
+def test_a_newcomer_gets_what_was_learnt_and_pays_little_with_the_same_start(
+    new: New, seed: int, share_max: float
+) -> None:
+    donor = new("a").join(steps=10**6).step(8)
+    time.sleep(0.6)  # its last steps are reported, so no offer follows
+    newcomer = new("b", seed)
+    newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.x - donor.x).norm())
+    assert (newcomer.x - donor.x).norm() < 0.25 * (donor.x - donor.start).norm()
+    assert newcomer.received() < share_max
+
+
+@pytest.mark.filterwarnings("error:the final averaging")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_three_members_exchange_and_end_with_the_very_same_model(new: New, dtype: Any) -> None:
+    first = new("a", dtype=dtype).join(steps=450)
+    members = first, *(new(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
+    for each in members:
+        each.optimizer.param_groups[0]["lr"] = 3e-4
+    finish(*members)
+    mean, moved = sum(each.last for each in members) / 3, first.x - first.start
+    assert all(each.x.equal(first.x) for each in members) and (first.x - mean).norm() < 0.2 * moved.norm()
+    assert ((first.last - first.start) * members[1].model.weight.grad).mean() < -1e-4, "exchanges brought its data"
+    assert not list(first.folder.glob("*.weights"))
+
+
+def test_an_incomplete_end_is_shown_and_warned_of(new: New, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setattr("gossip.streaming.final_mean.STALLED_S", 1.0)
+    monkeypatch.setattr("gossip.streaming.final_mean.STALLED_STEPS", 0)
+    monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
+    first = new("a").join(steps=40)
+    new("b").join(first.swarm.ticket).step(3)  # and never leaves its block
+    until(lambda: first.swarm.members == 2)
+    with pytest.warns(UserWarning, match="incomplete: this member has its own model, and 1 of the other 1"):
+        first.finish()
+    assert "gossip: final averaging: " in capsys.readouterr().err
+
+
+def test_alone_nothing_is_rounded(new: New) -> None:
+    finish(member := new("a").join(steps=10))
+    assert member.x.equal(member.last) and not member.x.equal(member.start)
+
+
+def test_the_mean_is_shown_and_taken_back(new: New) -> None:
+    first = new("a").join(steps=10**6)
+    other = new("b").join(first.swarm.ticket)
+    first.model.weight.data += 1e-3
+    with other.swarm.mean() as models:
+        assert models == 2 and torch.allclose(other.x, other.start + 5e-4, atol=2e-5)
+    assert other.x.equal(other.start)
+
+
+def test_a_member_comes_back_with_a_difference_from_its_first_weights(new: New) -> None:
+    first = new("a").join(steps=100)
+    other = new("b").join(first.swarm.ticket)
+    with other.swarm:
+        other.model.weight.data += 1e-2
+    until(lambda: first.swarm.members == 1)
+    first.step(10)
+    until(lambda: first.swarm.progress >= 0.1)
+    time.sleep(0.6)
+    other.join(first.swarm.ticket)
+    assert (other.x - first.x).norm() < 0.1 * (first.x - first.start).norm() and other.received() < 0.1
+
+
+@pytest.mark.parametrize("copies_first", [True, False])
+def test_a_member_with_a_copy_gives_and_gets_the_model(new: New, copies_first: bool) -> None:
+    own = type("Own", (Rule,), {})()
+    first = new("a").join(steps=10**6, rule=own if copies_first else None)
+    other = new("b", 1).join(first.swarm.ticket, rule=None if copies_first else own)
+    assert (other.x - first.x).norm() < 0.01 * first.x.norm()
+
+
+def test_a_model_with_invalid_numbers_leaves(new: New) -> None:
+    member = new("a").join(steps=10**6)
+    member.model.weight.grad.fill_(torch.nan)
+    with pytest.raises(GossipError, match="invalid numbers"):
+        member.step(1000)
+
+
+def test_frozen_weights_that_differ_are_named(new: New) -> None:
+    members = new("a"), new("b")
+    for number, member in enumerate(members):
+        for name, value in ("same", 1.0), ("other", 1.0 + number):
+            member.model.register_parameter(name, torch.nn.Parameter(torch.full((9,), value), requires_grad=False))
+    with pytest.raises(GossipError, match=r"frozen parameters with other values: other\. Load"):
+        members[1].join(members[0].join(steps=100).swarm.ticket)
+
+
+@pytest.mark.parametrize(
+    ("size", "rule", "message"),
+    [
+        (17 * 10**9, Rule(), "17,000,000,000 parameters; expected at most 16,000,000,000: freeze"),
+        (3 * 10**8, Rule(codec=Float32()), "at most 268,435,456 with a rule or codec of your own"),
+        (8 * 10**9, Rule(), "takes 4.00 GB of memory beside the model, and 1.00 GB are free"),
+        (10, Rule(), "on the meta device"),
+    ],
+)
+def test_a_model_beyond_a_limit_is_refused(
+    monkeypatch: pytest.MonkeyPatch, size: int, rule: Rule, message: str
+) -> None:
+    monkeypatch.setattr("gossip.streaming.limits.available_memory", lambda: 10**9)
+    model = torch.nn.ParameterList([torch.empty(size, device="meta")])
+    with pytest.raises(GossipError, match=message):
+        join(model, torch.optim.AdamW(model.parameters()), steps=1, rule=rule)
+
+
+def test_a_full_disk_is_named(new: New, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    full = shutil.disk_usage(tmp_path)._replace(free=10**6)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
+    with pytest.raises(GossipError, match="give join another folder"):
+        new("a").join(steps=10)
