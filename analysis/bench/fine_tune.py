@@ -5,6 +5,7 @@
 Each member is a process with one thread in a network namespace, so this needs root. It runs the plain loop before it
 joins and after it has left, at a learning rate of 0. With --lead, the first member makes so many steps before the
 others join, and waits for them. --compare adds training alone, on pooled texts, and with DiLoCo at equal bytes.
+DiLoCo's outer momentum lengthens its steps, and one text alone is overfitted sooner, so both get half of the rate.
 The models 350m (GPT-2's shape) and 1b (bfloat16, stand-in steps) have random weights.
 
 CPU times are per step. cpu_s is of all threads in the swarm, and loop_cpu_s the part of it that is the loop's own work.
@@ -154,12 +155,17 @@ def main() -> None:
     if given.compare:
         sent, before = 1e6 * sum(each["mb"] for each in members) / task.members, members[0]["loss_before"]
         with ProcessPoolExecutor(min(2, available_cores()), get_context("spawn")) as pool:
-            runs = {f"diloco {outer}": pool.submit(diloco, task, sent, *outer) for outer in ((0.7, 0.9), (1.0, 0.0))}
-            runs["pooled"] = pool.submit(on_one_machine, task, range(task.members))
-            runs |= {f"alone {number}": pool.submit(on_one_machine, task, [number]) for number in range(task.members)}
+            half, everybody = task._replace(rate=task.rate / 2), range(task.members)
+            runs = {
+                "diloco, half rate": pool.submit(diloco, half, sent, 0.7, 0.9),
+                "pooled": pool.submit(on_one_machine, task, everybody),
+                "pooled, half rate": pool.submit(on_one_machine, half, everybody),
+                **{f"alone {n}, half rate": pool.submit(on_one_machine, half, [n]) for n in everybody},
+            }
             for method, run in runs.items():
                 show(method, {"loss": run.result()})
-        gain = (before - max(each["loss"] for each in members)) / (before - runs["pooled"].result())
+        pooled = min(run.result() for method, run in runs.items() if method.startswith("pooled"))
+        gain = (before - max(each["loss"] for each in members)) / (before - pooled)
         print(f"gossip has {gain:.0%} of the gain on pooled texts")
 
 
