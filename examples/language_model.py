@@ -70,6 +70,7 @@ train, test = samples[: -len(samples) // 10], samples[-len(samples) // 10 :][:HE
 
 model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32)
 if not given.full:
+    torch.manual_seed(0)  # members with the same starting weights send each other only differences
     model = get_peft_model(model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
 together = trainer_callback(
     given.join, has_own_data=True, name="language-model", open_port=given.open_port, meet=given.meet or ()

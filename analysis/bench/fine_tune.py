@@ -158,6 +158,7 @@ def main() -> None:
             half, everybody = task._replace(rate=task.rate / 2), range(task.members)
             runs = {
                 "diloco, half rate": pool.submit(diloco, half, sent, 0.7, 0.9),
+                "diloco, no outer momentum": pool.submit(diloco, task, sent, 1.0, 0.0),
                 "pooled": pool.submit(on_one_machine, task, everybody),
                 "pooled, half rate": pool.submit(on_one_machine, half, everybody),
                 **{f"alone {n}, half rate": pool.submit(on_one_machine, half, [n]) for n in everybody},

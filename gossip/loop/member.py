@@ -132,7 +132,7 @@ class LoopMember:
         try:
             while True:
                 is_ready = self._sync.may_step.wait(0.1) or self._node.has_ended.is_set()
-                is_ready |= self._node.is_over and self._model.device is not None  # such a node waits for `finish`
+                is_ready |= self._node.is_over and self._node.ends_by_download  # such a node waits for `finish`
                 self._raise_failure()
                 if is_ready:
                     self._node.refresh()  # a schedule asks for the progress before the first step

@@ -176,10 +176,10 @@ class ModelSync(LoopSteps):
 
     def _sync_all(self, with_rule: bool = True) -> None:
         if self.is_received:
-            self.is_received = False
             self.replica.mixer.variances.clip(self.replica.x)
             for mirror in filter(None, (self.mirror, self._momentum)):  # donors send no second moments
                 mirror.overwrite()
+            self.is_received = False
             return
         for mirror in self._mirrors:
             mirror.sync()

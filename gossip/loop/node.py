@@ -105,6 +105,7 @@ class BackgroundNode:
         self.ticket = ""
         self.folder: Path | None = None
         self.is_over = False  # the run is: its steps are done, or its owner has stopped it
+        self.ends_by_download = False  # once it is: the node begins no exchanges, and stays until `end_run`
         self.has_ended = threading.Event()
         self._trainer, self._experiment, self._options = trainer, experiment, options
         self._frozen = trainer.model.frozen
@@ -172,7 +173,7 @@ class BackgroundNode:
                 break
         self.stop("the loop has ended")
         if self._is_cut_short or not has_ended:
-            self.notify("the final averaging is incomplete, because others did not answer: the members' models differ")
+            self.notify("the final averaging is incomplete, so the members' models differ; connections may be slow")
         return has_ended
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
@@ -279,6 +280,7 @@ class BackgroundNode:
         self.rate_scale, self.received = node.rate_scale.value, node.joiner.share
         self._averaged, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
         self.total_steps = node.progress.samples_total
+        self.ends_by_download = node.life.settling.by_download
         self.is_over = self.is_over or node.life.settling.has_begun
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))

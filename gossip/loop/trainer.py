@@ -33,6 +33,7 @@ class Peers(Protocol):
     """The node, as the user's thread needs it for a mean. node.py describes these methods."""
 
     key: bytes
+    ends_by_download: bool
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
     def set_status(self, **fields: Any) -> None: ...

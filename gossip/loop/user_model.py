@@ -27,4 +27,5 @@ class UserModel:
     frozen: FrozenPart = field(default_factory=FrozenPart)
     # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
     remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
-    device: Any = None  # a `DeviceModel` of streaming/device.py, if exchanges work on the tensors and not on a copy
+    device: Any = None  # a `DeviceModel` of streaming/device.py, unless the model is small
+    is_streamed: bool = False  # exchanges work on that too, and not on a copy

@@ -15,7 +15,7 @@ import numpy as np
 
 from gossip.codec.body import Encoded
 from gossip.codec.difference import BITS_MAX, bits_for, decode_difference, encode_difference, is_difference
-from gossip.codec.fragment import decode_fragment, encode_fragment, fragment_of
+from gossip.codec.fragment import decode_fragment, encode_fragment, fragment_count, fragment_of
 from gossip.codec.interface import Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
@@ -31,14 +31,17 @@ FINE_BITS = 2  # more, for a mean, which no exchange refines, and for whole valu
 class Handover:
     """Any thread may encode and decode. is_final: the model no longer changes. served: fragments, so far."""
 
-    def __init__(self, model: DeviceModel, replica: StreamedReplica, folder: Path, layout: int) -> None:
-        """layout: tells the vectors of one run apart. Raises SpecError where the disk has no room."""
+    def __init__(self, model: DeviceModel, folder: Path, layout: int, replica: StreamedReplica | None = None) -> None:
+        """layout: tells the vectors of one run apart. Raises SpecError where the disk has no room.
+
+        replica: whose exchanges refine coarse blocks. Without one, newcomers get fine ones.
+        """
         self._model, self._replica, self.folder = model, replica, folder
         path = folder / f"start-{layout:x}.weights"
         for other in {*folder.glob("start-*.weights")} - {path}:
             other.unlink()
         self.start = Snapshot(model, path)
-        self.digests = tuple(map(self.start.digest, range(replica.fragments)))
+        self.digests = tuple(map(self.start.digest, range(fragment_count(model.blocks))))
         self.is_final, self.served = False, 0
         self._own: Snapshot | None = None  # while the tensors hold another model
         self._lock = threading.Lock()  # for `_own`
@@ -56,18 +59,19 @@ class Handover:
         if not np.abs(x).max() <= MAGNITUDE_MAX:
             return None
         self.served += 1
-        if not request.start:  # version 0.4.0, or a member with a copy of its model
+        if self._replica and not request.start:  # version 0.4.0
             whole = fragment_of(x.ravel(), None, 0, np.zeros(blocks.size, np.uint8))
             assert whole is not None
             self._replica.on_given(blocks, _noise_of_8_bits(x))
             return encode_fragment(whole)
         if request.start != self.digests[index]:
             if request.purpose == Purpose.FINAL:  # the same values as all others get
-                x = self._decoded(index, self._encode(index, x, True, FINE_BITS).body)[0]
+                x = self.decode(index, self._encode(index, x, True, FINE_BITS).body)[0]
             return self._encode(index, x, False, BITS_MAX if request.purpose == Purpose.FINAL else FINE_BITS)
-        encoded = self._encode(index, x, True, 0 if request.purpose == Purpose.JOIN else FINE_BITS)
-        if request.purpose == Purpose.JOIN:
-            self._replica.on_given(blocks, decode_difference(encoded.body, blocks.size).noise)
+        if request.purpose != Purpose.JOIN or not self._replica:
+            return self._encode(index, x, True, FINE_BITS)
+        encoded = self._encode(index, x, True, 0)
+        self._replica.on_given(blocks, decode_difference(encoded.body, blocks.size).noise)
         return encoded
 
     def keep(self, bodies: Bodies, member: bytes, index: int, body: bytes) -> None:
@@ -83,13 +87,13 @@ class Handover:
 
         A block stays as it is if it is nearer to the donor's than the rounded copy is, as in a recent checkpoint.
         """
-        for index in range(self._replica.fragments):
+        for index in range(len(self.digests)):
             blocks = blocks_of(self._model, index)
             if (body := next(filter(None, (bodies.get(donor, index) for donor in donors)), None)) is None:
                 self._model.write(blocks, self.start.values(index), is_lasting=is_lasting)
                 continue
-            x, noise = self._decoded(index, body)
-            if is_lasting:
+            x, noise = self.decode(index, body)
+            if is_lasting and self._replica:
                 own = self._model.read(blocks)
                 is_near = np.square(own - x).mean(1) < 2 * np.square(noise)  # that distance contains the noise once
                 x[is_near] = own[is_near]
@@ -98,9 +102,9 @@ class Handover:
 
     def write_mean(self, bodies: Bodies, members: Sequence[bytes], *, with_own: bool = False) -> None:
         """Give the model the mean of what these members have sent. The same bodies give the same bits everywhere."""
-        for index in range(self._replica.fragments):
+        for index in range(len(self.digests)):
             blocks = blocks_of(self._model, index)
-            found = [self._decoded(index, body)[0] for member in members if (body := bodies.get(member, index))]
+            found = [self.decode(index, body)[0] for member in members if (body := bodies.get(member, index))]
             first, *others = [self._model.read(blocks), *found] if with_own else found
             offset = sum(each - first for each in others) / np.float32(1 + len(others))
             self._model.write(blocks, (first + offset).astype(np.float32, copy=False), is_lasting=False)
@@ -108,22 +112,26 @@ class Handover:
     @contextmanager
     def set_aside(self) -> Iterator[None]:
         """Within this context the tensors may hold another model. Peers are sent our own, which is then restored."""
-        path, was_held = self.folder / "own.weights", self._replica.is_held
+        path, was_held = self.folder / "own.weights", bool(self._replica and self._replica.is_held)
         path.unlink(missing_ok=True)
         own, is_wanted = Snapshot(self._model, path), True
-        with self._lock:
-            self._own, self._replica.is_held = own, True
+        self._hold(own, True)
         try:
             yield
         except GeneratorExit:  # the context was dropped, not left: the user has loaded another model, which stays
             is_wanted = False
             raise
         finally:
-            for index in range(self._replica.fragments if is_wanted else 0):
+            for index in range(len(self.digests) if is_wanted else 0):
                 self._model.write(blocks_of(self._model, index), own.values(index), is_lasting=False)
-            with self._lock:
-                self._own, self._replica.is_held = None, was_held
+            self._hold(None, was_held)
             path.unlink(missing_ok=True)
+
+    def _hold(self, own: Snapshot | None, is_held: bool) -> None:
+        with self._lock:
+            self._own = own
+            if self._replica:
+                self._replica.is_held = is_held
 
     def _encode(self, index: int, x: Vector, is_from_start: bool, more_bits: int) -> Encoded:
         values = x - self.start.values(index) if is_from_start else x
@@ -132,8 +140,8 @@ class Handover:
         bits = BITS_MAX if has_buffers else bits_for(values, NOISE_SHARE * size) + more_bits
         return encode_difference(values, min(BITS_MAX, bits), is_from_start)
 
-    def _decoded(self, index: int, body: bytes) -> tuple[Vector, Vector]:
-        """The values, float32[n, BLOCK], and the rms error of each block."""
+    def decode(self, index: int, body: bytes) -> tuple[Vector, Vector]:
+        """The values, float32[n, BLOCK], and the rms error of each block. Raises PeerError."""
         if not is_difference(body):
             x = decode_fragment(body, self._model.blocks, index).values
             return x, _noise_of_8_bits(x)

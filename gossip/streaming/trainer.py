@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
-from functools import partial
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -15,17 +14,17 @@ from gossip.codec.offer import Offer, decode_offer, encode_offer
 from gossip.codec.projections import detach
 from gossip.loop.mirror import is_finite
 from gossip.loop.steps import STALL_MAX, LoopSteps
-from gossip.loop.trainer import ASKED_MAX, LoopTrainer, Peers
+from gossip.loop.trainer import LoopTrainer, Peers
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.mixer import MixStatistics
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FragmentRequest
 from gossip.streaming.device import DeviceModel
 from gossip.streaming.exchanges import StreamedReplica
 from gossip.streaming.files import Bodies
-from gossip.streaming.final_mean import FinalMean
 from gossip.streaming.handover import Handover
+from gossip.streaming.means import FinalMean, holding_mean
 from gossip.training.effect_stages import OnPart, Stage, Stages, Where
 
 
@@ -71,7 +70,7 @@ class StreamedTrainer(LoopTrainer):
         return self._is_finite
 
     def open(self, folder: Path, on_part: OnPart) -> tuple[Stages, dict[str, Any]]:
-        self.handover = Handover(self.device, self.replica, folder, self.model.frozen.layout)
+        self.handover = Handover(self.device, folder, self.model.frozen.layout, self.replica)
         return _Stages(self, on_part), {"start_digests": self.handover.digests, "is_streamed": True}
 
     def poll(self) -> ev.StepsDone | None:
@@ -134,25 +133,12 @@ class StreamedTrainer(LoopTrainer):
 
     # -- Means ---------------------------------------------------------------------------------------
 
-    @contextmanager
-    def holding_mean(self, peers: Peers, within_s: float) -> Iterator[int]:
-        handover, deadline = self.handover, time.monotonic() + within_s
-        if not (members := list(peers.statuses())[:ASKED_MAX]):
-            yield 1
-            return
-        with closing(Bodies(handover.folder)) as bodies:
-            take = partial(handover.keep, bodies)
-            peers.download(members, handover.requests(Purpose.MEAN), take, lambda: time.monotonic() < deadline)
-            with handover.set_aside():
-                handover.write_mean(bodies, members, with_own=True)
-                yield 1 + sum(len(each) == self.replica.fragments for each in bodies.places.values())
+    def holding_mean(self, peers: Peers, within_s: float) -> AbstractContextManager[int]:
+        return holding_mean(self.handover, peers, within_s)
 
     def finish(self, peers: Peers) -> None:
-        self.sync.sync_now()
-        if not FinalMean(self.handover, peers, self.sync.step_s).run(self.steps):
-            self.sync.sync_now()  # members of version 0.4.0 end with exchanges
-        with suppress(OSError):
-            self.handover.start.path.unlink()
+        FinalMean(self.handover, peers, self.sync).run()
+        self.handover.start.path.unlink(missing_ok=True)
 
 
 class _Stages(Stages):

@@ -17,6 +17,7 @@ from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.loop.frozen_part import DIGEST, HASH_BYTES, SKETCH_BYTES, FrozenPart
 from gossip.loop.mirror import Vector
+from gossip.loop.model_sync import SMALL_MAX
 from gossip.loop.sketches import sketch
 from gossip.loop.user_model import UserModel
 from gossip.mixing.second_moments import least
@@ -125,15 +126,16 @@ class _Parts:
         coefficient = _momentum_coefficient(self.optimizers[0])
         placed = zip(tensors.starts, tensors.all(), strict=True)
         adams, norms = _adams(self.optimizers), _running_variances(spans)
-        device = TorchModel(tensors, len(trained), adams, norms) if is_streamed(tensors.size, self.rule) else None
+        streams = is_streamed(tensors.size, self.rule)
+        device = TorchModel(tensors, len(trained), adams, norms) if streams or tensors.size > SMALL_MAX else None
         return UserModel(
             names=self.names,
             tensors=tensors,
             shapes=[Tensor.of(start, each.shape) for start, each in placed if each.numel()],
             running_variances=norms,
-            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not device else None,
+            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not streams else None,
             momentum_coefficient=coefficient,
-            second_moments=_second_moments(adams, trained) if adams and not device else None,
+            second_moments=_second_moments(adams, trained) if adams and not streams else None,
             loss=None if self.loss is None else _evaluated(self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
@@ -146,6 +148,7 @@ class _Parts:
                 digests=functools.cache(lambda: b"".join(map(_digest_and_sketch, rest))),
             ),
             device=device,
+            is_streamed=streams,
             remade=self.remade,
         )
 

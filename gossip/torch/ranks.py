@@ -154,8 +154,8 @@ class Ranks:
         """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
         first = distributed.get_global_rank(self._group, 0)
         own = self._exchanged = (layout and self._exchanged.remade(*layout)) or self._exchanged
-        changed = own.device.changed() if own.device else []
-        for tensors in () if own.device else filter(None, (own.tensors, own.momentum, own.second_moments)):
+        changed = own.device.changed() if own.is_streamed else []
+        for tensors in () if own.is_streamed else filter(None, (own.tensors, own.momentum, own.second_moments)):
             tensors.check()
             changed += tensors.all()  # type: ignore[attr-defined]
         for tensor in changed:

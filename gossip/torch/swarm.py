@@ -21,6 +21,7 @@ from gossip.loop.saved_member import SavedMember
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import PolicyConfig
+from gossip.streaming.copied import CopiedTrainer
 from gossip.streaming.trainer import StreamedTrainer
 from gossip.torch.buffers import Buffers
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
@@ -116,6 +117,8 @@ class Swarm(LoopMember):
     def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
         if model.device is None:
             return super()._new_trainer(model, seed, steps, policy)
+        if not model.is_streamed:
+            return CopiedTrainer(model, seed, steps, policy)
         return StreamedTrainer(model.device, model, seed, steps, policy)
 
     def _after_step(self) -> None:

@@ -269,6 +269,9 @@ class EffectStages(Stages):
         fragment = self._replica.fragment(effect.index)
         return None if fragment is None else self._body(encode_fragment(fragment))
 
+    def _decode_fragment(self, index: int, body: bytes) -> Fragment:
+        return decode_fragment(body, self._n_blocks, index)
+
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
         index = effect.header.number
 
@@ -276,7 +279,7 @@ class EffectStages(Stages):
             self._replica.load_fragment(index, effect.peer, fragment, effect.keep)
             return ev.FragmentLoaded(effect.peer, index)
 
-        decode = self._decode(effect, lambda: decode_fragment(effect.body, self._n_blocks, index))
+        decode = self._decode(effect, lambda: self._decode_fragment(index, effect.body))
         return [decode, Stage(Where.TRAINER, load)]
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:

@@ -38,7 +38,7 @@ class Member:
         self.device = user_model(self.model, self.optimizer, rule=Rule()).device
         self.replica, self.all = StreamedReplica(self.device, seed, PolicyConfig()), np.arange(rows, dtype=np.int32)
         self.replica._next, self.start = 0, self.x
-        torch.manual_seed(seed)
+        torch.manual_seed(100 + seed)  # not the random numbers of its rounding
         for _ in range(2):
             for each in self.model.parameters():
                 each.grad = torch.randn_like(each)

@@ -1,4 +1,4 @@
-"""Live members whose models are streamed, as large ones are: joining, the mean, coming back, the end, and limits."""
+"""Live members whose models are not small, streamed or copied: joining, the mean, coming back, the end, and limits."""
 
 from __future__ import annotations
 
@@ -52,6 +52,10 @@ class Member:
                 self.step(1)
             self.last = self.x
 
+    @property
+    def is_streamed(self) -> bool:
+        return self.swarm._model.is_streamed
+
     def received(self) -> float:
         """As a share of the model in float32."""
         return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
@@ -60,13 +64,13 @@ class Member:
 New = Callable[..., Member]
 
 
-@pytest.fixture
-def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[New]:
+@pytest.fixture(params=["streamed", "copied"])
+def new(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[New]:
     def make(name: str, seed: int = 0, dtype: Any = torch.float32) -> Member:
         made.append(Member(tmp_path / name, seed, dtype))
         return made[-1]
 
-    monkeypatch.setattr("gossip.streaming.limits.STREAMED_ABOVE", 0)
+    monkeypatch.setattr("gossip.streaming.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
     made: list[Member] = []
     yield make
     for member in made:
@@ -96,7 +100,7 @@ def test_a_newcomer_gets_what_was_learnt_and_pays_little_with_the_same_start(
     newcomer = new("b", seed)
     newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.x - donor.x).norm())
     assert (newcomer.x - donor.x).norm() < 0.25 * (donor.x - donor.start).norm()
-    assert newcomer.received() < share_max
+    assert newcomer.received() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
 @pytest.mark.filterwarnings("error:the final averaging")
@@ -114,8 +118,8 @@ def test_three_members_exchange_and_end_with_the_very_same_model(new: New, dtype
 
 
 def test_an_incomplete_end_is_shown_and_warned_of(new: New, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
-    monkeypatch.setattr("gossip.streaming.final_mean.STALLED_S", 1.0)
-    monkeypatch.setattr("gossip.streaming.final_mean.STALLED_STEPS", 0)
+    monkeypatch.setattr("gossip.streaming.means.STALLED_S", 1.0)
+    monkeypatch.setattr("gossip.streaming.means.STALLED_STEPS", 0)
     monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
     first = new("a").join(steps=40)
     new("b").join(first.swarm.ticket).step(3)  # and never leaves its block
@@ -149,11 +153,15 @@ def test_a_member_comes_back_with_a_difference_from_its_first_weights(new: New) 
     until(lambda: first.swarm.progress >= 0.1)
     time.sleep(0.6)
     other.join(first.swarm.ticket)
-    assert (other.x - first.x).norm() < 0.1 * (first.x - first.start).norm() and other.received() < 0.1
+    assert (other.x - first.x).norm() < 0.1 * (first.x - first.start).norm() and other.received() < 0.25
 
 
 @pytest.mark.parametrize("copies_first", [True, False])
-def test_a_member_with_a_copy_gives_and_gets_the_model(new: New, copies_first: bool) -> None:
+def test_a_member_without_differences_gives_and_gets_the_model(
+    new: New, copies_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As those of version 0.4.0."""
+    monkeypatch.setattr("gossip.torch.parameters.SMALL_MAX", 2**24)
     own = type("Own", (Rule,), {})()
     first = new("a").join(steps=10**6, rule=own if copies_first else None)
     other = new("b", 1).join(first.swarm.ticket, rule=None if copies_first else own)

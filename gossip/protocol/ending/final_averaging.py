@@ -43,17 +43,19 @@ OVERDUE_S = 1.0  # and three round trips: then we begin in the partner's turn; i
 LINGER_S = 0.3  # and two round trips: how long to stay after our last answer, which may have to be repeated
 PATIENCE_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
+DOWNLOADING_MAX = 4  # members that end by downloading each other's models; more send less by averaging in pairs
 SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many times as long as ours
 
 
 class FinalAveraging:
     """Decides when to exchange and with whom, and when the models agree well enough."""
 
-    def __init__(self, membership: Membership, exchanges: int = 1, by_download: bool = False) -> None:
-        """exchanges: how many the whole model takes. by_download: none are begun, and the node waits for `release`."""
+    def __init__(self, membership: Membership, exchanges: int = 1, is_streamed: bool = False) -> None:
+        """exchanges: how many the whole model takes. is_streamed: it always ends by download."""
         self.averaged = 0  # exchanges so far
-        self.is_cut_short = False  # it has ended for lack of answers
-        self._by_download, self._is_released, self._averaged_at = by_download, False, -math.inf
+        self.is_cut_short = False  # it has ended at its time limit, with models that differ
+        self.by_download = is_streamed  # the trainer computes the mean (streaming/means.py), and then calls `release`
+        self._is_released, self._averaged_at = False, -math.inf
         self.exchanges = exchanges
         self._membership = membership
         self._began_at = math.inf
@@ -87,6 +89,8 @@ class FinalAveraging:
         """step_s: how long one of our own steps takes."""
         self._began_at = self._next_at = now
         trained = [member.status for member in self._membership.alive() if is_trained(member)]
+        all_can = all(status.reads_differences for status in (self._membership.status, *trained))
+        self.by_download |= all_can and len(trained) < DOWNLOADING_MAX
         theirs = [status.run_s / status.step for status in trained if status.step > 0]
         self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(theirs, default=0.0)))
 
@@ -128,7 +132,7 @@ class FinalAveraging:
 
     def should_exchange(self, round_trip_s: float, chance: float, now: float) -> bool:
         """Should an exchange begin now? chance: a random number from 0 to below 1."""
-        if self._by_download:
+        if self.by_download:
             return False
         apart_s, self._round_trip_s = min(APART * round_trip_s, APART_MAX_S), round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
@@ -145,7 +149,7 @@ class FinalAveraging:
 
     def is_over(self, linked: Iterable[bytes], now: float) -> bool:
         """Have all partners stopped training, and do our models agree? Also True if there is nobody to wait for."""
-        if not self.has_begun or self._by_download:
+        if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released
         others = list(self._membership.alive())
         patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
@@ -153,7 +157,7 @@ class FinalAveraging:
             return True
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
         if now - self._began_at > patience_s and (self.exchanges == 1 or now - self._averaged_at > patience_s):
-            self.is_cut_short = self._plan is not None or self.averaged < EXCHANGES * self.exchanges
+            self.is_cut_short = bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREED
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.
         members = self._membership.members

@@ -159,7 +159,8 @@ class Status:
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
     relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
     cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
-    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (streaming/final_mean.py)
+    reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
+    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (streaming/means.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")

@@ -1,4 +1,4 @@
-"""Ends the run of a large model: every member downloads the same members' differences, and computes the same mean.
+"""Means of members' models, from downloaded differences. At the end of a run all members compute the same one.
 
 Pairwise averaging would take several passes over the model, and leave members apart by their rounding errors. Here each
 member also rounds its own difference as the others get it. It then names whose models its mean has, by a digest in its
@@ -10,12 +10,14 @@ from __future__ import annotations
 import hashlib
 import time
 import warnings
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 
 from gossip.codec.body import malformed
 from gossip.codec.difference import is_difference
 from gossip.loop.downloads import Progress
+from gossip.loop.steps import LoopSteps
 from gossip.loop.trainer import ASKED_MAX, Peers
 from gossip.protocol.interface.messages import START_DIGEST_BYTES, Phase, Purpose, Status
 from gossip.streaming.files import Bodies
@@ -25,21 +27,36 @@ STALLED_S, STALLED_STEPS = 120.0, 10  # without progress: another member may be 
 POLL_S = 0.1
 
 
+@contextmanager
+def holding_mean(handover: Handover, peers: Peers, within_s: float) -> Iterator[int]:
+    """See `LoopMember.mean`."""
+    deadline, requests = time.monotonic() + within_s, handover.requests(Purpose.MEAN)
+    if not (members := list(peers.statuses())[:ASKED_MAX]):
+        yield 1
+        return
+    with closing(Bodies(handover.folder)) as bodies:
+        peers.download(members, requests, partial(handover.keep, bodies), lambda: time.monotonic() < deadline)
+        with handover.set_aside():
+            handover.write_mean(bodies, members, with_own=True)
+            yield 1 + sum(len(each) == len(requests) for each in bodies.places.values())
+
+
 class FinalMean:
     """For the user's thread, after its last step."""
 
-    def __init__(self, handover: Handover, peers: Peers, step_s: float) -> None:
-        self._handover, self._peers = handover, peers
-        self._progress = Progress(peers.notify, STALLED_S + STALLED_STEPS * step_s)
+    def __init__(self, handover: Handover, peers: Peers, sync: LoopSteps) -> None:
+        self._handover, self._peers, self._sync = handover, peers, sync
+        self._progress = Progress(peers.notify, STALLED_S + STALLED_STEPS * sync.step_s)
         self._requests = handover.requests(Purpose.FINAL)
 
-    def run(self, steps: int) -> bool:
-        """Ends the node. Returns whether the model was replaced; warns if members differ. steps: our own."""
+    def run(self) -> None:
+        """Ends the node, and gives the model the mean. Warns if the members' models may differ."""
+        self._sync.sync_now()
         handover, peers = self._handover, self._peers
         handover.is_final = True
         self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
         others = peers.statuses()
-        made = {key: status.step for key, status in others.items()} | {peers.key: steps}
+        made = {key: status.step for key, status in others.items()} | {peers.key: self._sync.steps}
         sources = sorted((key for key in made if made[key]), key=lambda key: (-made[key], key))[:ASKED_MAX]
         with closing(Bodies(handover.folder)) as bodies:
             if others:
@@ -53,6 +70,8 @@ class FinalMean:
             differing = sum(key not in last or last[key].final_mean != digest for key in others)
             if has_mean := bool(whole) and not (differing and whole == [peers.key]):
                 handover.write_mean(bodies, whole)
+            else:
+                self._sync.sync_now()  # members of version 0.4.0 end with exchanges
         if differing:
             held = f"the mean of {len(whole)} of {len(sources)} models" if has_mean else "its own model"
             warnings.warn(
@@ -61,7 +80,6 @@ class FinalMean:
                 "block, or need a newer gossip. To have one model, copy one member's to the others",
                 stacklevel=5,
             )
-        return has_mean
 
     def _gather(self, bodies: Bodies, sources: list[bytes]) -> None:
         own, others = self._peers.key, [key for key in sources if key != self._peers.key]
