@@ -21,8 +21,7 @@ from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 _BIND_ADVICE: dict[int | None, str] = {
     errno.EADDRINUSE: "the port is in use; stop the other program or choose another port (0 picks one)",
     errno.EADDRNOTAVAIL: "this machine has no such address; 0.0.0.0 listens on all it has",
-    errno.ENODEV: "this machine has no such address; 0.0.0.0 listens on all it has",
-    errno.EAGAIN: "there is no such host or interface here; 0.0.0.0 listens on all this machine has",
+    errno.ENODEV: "there is no such host or interface here; 0.0.0.0 listens on all this machine has",
     errno.EINVAL: "a link-local address needs its interface, like [fe80::1%eth0]",
     errno.EACCES: "ports below 1024 need privileges; choose a higher one",
 }
@@ -42,7 +41,8 @@ class Listener(Acceptor):
     ) -> None:
         if not is_endpoint(endpoint):
             raise NetworkError(f"cannot listen at {endpoint!r}: expected {ENDPOINT_EXPECTED}")
-        super().__init__(*open_monitored(context, zmq.ROUTER, keys), ANYBODY, admission, intake, greeting)
+        events = zmq.EVENT_ALL & ~zmq.EVENT_BIND_FAILED  # sending that event can overwrite the errno of `bind`
+        super().__init__(*open_monitored(context, zmq.ROUTER, keys, events), ANYBODY, admission, intake, greeting)
         self._listening_fd = -1
         self._ignored: list[str] = []  # addresses whose new connections the kernel ignores
         try:
