@@ -186,7 +186,9 @@ class BackgroundNode:
             found = [each for each in members if or_gone or is_trained(each)]
             return {each.key: each.status for each in found if self._frozen.has_layout_of(each.status)}
 
-        return self._call(find) or {}
+        while (found := self._call(find)) is None and not self.has_ended.is_set():
+            pass  # its thread is busy, which must not pass for being alone
+        return found or {}
 
     def download(
         self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
