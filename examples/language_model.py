@@ -15,7 +15,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainerCallback, TrainingArguments
 
-from gossip import GossipError
+from gossip.errors import GossipError
 from gossip.torch.hooks import trainer_callback
 from gossip.util.text import decode
 
@@ -54,9 +54,8 @@ class PrintTicket(TrainerCallback):
     def on_train_begin(self, *_: object, **__: object) -> None:
         swarm = together.swarm
         given.save = given.save or swarm.folder / "model"
-        same = (
-            f"--model {shlex.quote(given.model)} --rate {rate:g} --steps {swarm.total_steps}" + " --full" * given.full
-        )
+        same = f"--model {shlex.quote(given.model)} --rate {rate:g} --batch {given.batch} --steps {swarm.total_steps}"
+        same += " --full" if given.full else ""
         print(f"python examples/language_model.py THEIR-TEXT {same} --join {swarm.ticket}", flush=True)
 
 

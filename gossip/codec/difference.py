@@ -18,6 +18,7 @@ from gossip.codec.interface import Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 NAME, BITS_MAX = "difference", 16
+EXACT = 32  # bits: plain float32, of any size
 _PREFIX = join(*name_parts(NAME)).body
 
 
@@ -37,6 +38,9 @@ def bits_for(values: Vector, noise: float) -> int:
 
 def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
     """values: float32[n, BLOCK], finite. A block takes 4 + 32 x bits bytes, and hardly any if it is all 0."""
+    form = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
+    if bits == EXACT:
+        return join(*form, Part("difference", values.astype("<f4").tobytes()))
     half, peaks = 2 ** (bits - 1), np.abs(values).max(1)
     scaled = values * (half / np.maximum(peaks, np.float32(1e-30)))[:, None]
     levels = np.floor(scaled).clip(-half, half - 1) + np.float32(0.5)
@@ -44,8 +48,7 @@ def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded
     spacing = peaks / half * squares / np.maximum(products, np.float32(1e-30))
     symbols = (levels + half).astype(np.uint16).ravel()
     return join(
-        *name_parts(NAME),
-        Part("form", bytes([bits, is_from_start]), is_uniform=True),
+        *form,
         Part("spacing", spacing.astype("<f4").tobytes()),
         *(Part("difference", pack_bits(symbols & (1 << bit) != 0)) for bit in range(bits)),
     )
@@ -60,6 +63,12 @@ def decode_difference(body: bytes, blocks: int) -> Difference:
     """Raises PeerError("DECODE_FAILED")."""
     reader = Reader(body).of_codec(NAME)
     bits, is_from_start = reader.take("form", 2)
+    if bits == EXACT:
+        exact = take_array(reader, "difference", blocks * BLOCK, "<f4").reshape(blocks, BLOCK)
+        reader.end()
+        if not np.isfinite(exact).all():
+            raise malformed("difference: a value that is not finite")
+        return Difference(exact, np.zeros(blocks, np.float32), bool(is_from_start))
     if not 0 < bits <= BITS_MAX:
         raise malformed(f"a difference of {bits} bits, expected 1 to {BITS_MAX}")
     spacing = take_array(reader, "spacing", blocks, "<f4")

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from gossip.codec.body import Encoded
-from gossip.codec.difference import BITS_MAX, bits_for, decode_difference, encode_difference, is_difference
+from gossip.codec.difference import BITS_MAX, EXACT, bits_for, decode_difference, encode_difference, is_difference
 from gossip.codec.fragment import decode_fragment, encode_fragment, fragment_count, fragment_of
 from gossip.codec.interface import Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
@@ -36,6 +36,7 @@ class Handover:
 
         replica: whose exchanges refine coarse blocks. Without one, newcomers get fine ones.
         """
+        folder = folder.absolute()  # the user's loop may change its working directory
         self._model, self._replica, self.folder = model, replica, folder
         path = folder / f"start-{layout:x}.weights"
         for other in {*folder.glob("start-*.weights")} - {path}:
@@ -56,14 +57,13 @@ class Handover:
             return None
         with self._lock:
             x = self._model.read(blocks) if self._own is None else self._own.values(index)
-        if not np.abs(x).max() <= MAGNITUDE_MAX:
+        if not np.isfinite(x).all():
             return None
         self.served += 1
         if self._replica and not request.start:  # version 0.4.0
             whole = fragment_of(x.ravel(), None, 0, np.zeros(blocks.size, np.uint8))
-            assert whole is not None
             self._replica.on_given(blocks, _noise_of_8_bits(x))
-            return encode_fragment(whole)
+            return None if whole is None else encode_fragment(whole)
         if request.start != self.digests[index]:
             if request.purpose == Purpose.FINAL:  # the same values as all others get
                 x = self.decode(index, self._encode(index, x, True, FINE_BITS).body)[0]
@@ -134,10 +134,12 @@ class Handover:
                 self._replica.is_held = is_held
 
     def _encode(self, index: int, x: Vector, is_from_start: bool, more_bits: int) -> Encoded:
+        # Running variances in one block may differ by many orders of magnitude.
+        if blocks_of(self._model, index)[-1] >= self._model.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
+            return encode_difference(x, EXACT, False)
         values = x - self.start.values(index) if is_from_start else x
         size = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
-        has_buffers = blocks_of(self._model, index)[-1] >= self._model.trained_blocks  # variances differ widely in size
-        bits = BITS_MAX if has_buffers else bits_for(values, NOISE_SHARE * size) + more_bits
+        bits = bits_for(values, NOISE_SHARE * size) + more_bits
         return encode_difference(values, min(BITS_MAX, bits), is_from_start)
 
     def decode(self, index: int, body: bytes) -> tuple[Vector, Vector]:

@@ -67,17 +67,20 @@ class FinalMean:
             self._wait("to get the mean", lambda status: bool(status.final_mean))
             last = peers.statuses(or_gone=True)
             peers.end_run()  # first: nobody may be sent the mean as our own model
-            differing = sum(key not in last or last[key].final_mean != digest for key in others)
+            others |= {key: status for key, status in last.items() if status.final_mean}  # they have not waited for us
+            differing = sum(not whole or key not in last or last[key].final_mean != digest for key in others)
             if has_mean := bool(whole) and not (differing and whole == [peers.key]):
                 handover.write_mean(bodies, whole)
             else:
                 self._sync.sync_now()  # members of version 0.4.0 end with exchanges
+        if not differing and others and len(whole) < len(sources):
+            peers.notify(f"the final mean has only {len(whole)} of {len(sources)} members' models")
         if differing:
             held = f"the mean of {len(whole)} of {len(sources)} models" if has_mean else "its own model"
             warnings.warn(
                 f"the final averaging is incomplete: this member has {held}, and {differing} of the other "
-                f"{len(others)} may have a different one. They have left, could not be reached, stayed in their `with` "
-                "block, or need a newer gossip. To have one model, copy one member's to the others",
+                f"{len(others)} may have a different one. Members have left, could not be reached, stayed in their "
+                "`with` block, or need a newer gossip. To have one model, copy one member's to the others",
                 stacklevel=5,
             )
 
@@ -91,7 +94,8 @@ class FinalMean:
 
         def goes_on() -> bool:
             share = sum(map(len, bodies.places.values())) / len(others) / len(self._requests)
-            return self._progress.goes_on(share, f"final averaging: {share:.0%} of the other members' updates are here")
+            notice = f"{share:.0%} of the others' updates are here" if share else "waiting for the others' loops to end"
+            return self._progress.goes_on(share, f"final averaging: {notice}")
 
         self._peers.download(others, self._requests, take, goes_on)
         for request in self._requests if own in sources else ():

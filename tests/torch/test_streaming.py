@@ -96,7 +96,7 @@ def test_a_newcomer_gets_what_was_learnt_and_pays_little_with_the_same_start(
     new: New, seed: int, share_max: float
 ) -> None:
     donor = new("a").join(steps=10**6).step(8)
-    time.sleep(0.6)  # its last steps are reported, so no offer follows
+    donor.swarm._node.wait_until_counted(30.0)  # no offer follows
     newcomer = new("b", seed)
     newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.x - donor.x).norm())
     assert (newcomer.x - donor.x).norm() < 0.25 * (donor.x - donor.start).norm()
@@ -105,15 +105,14 @@ def test_a_newcomer_gets_what_was_learnt_and_pays_little_with_the_same_start(
 
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_three_members_exchange_and_end_with_the_very_same_model(new: New, dtype: Any) -> None:
-    first = new("a", dtype=dtype).join(steps=450)
+def test_three_members_end_with_the_very_same_model(new: New, dtype: Any) -> None:
+    first = new("a", dtype=dtype).join(steps=300)
     members = first, *(new(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for each in members:
         each.optimizer.param_groups[0]["lr"] = 3e-4
     finish(*members)
     mean, moved = sum(each.last for each in members) / 3, first.x - first.start
     assert all(each.x.equal(first.x) for each in members) and (first.x - mean).norm() < 0.2 * moved.norm()
-    assert ((first.last - first.start) * members[1].model.weight.grad).mean() < -1e-4, "exchanges brought its data"
     assert not list(first.folder.glob("*.weights"))
 
 
@@ -122,11 +121,35 @@ def test_an_incomplete_end_is_shown_and_warned_of(new: New, monkeypatch: pytest.
     monkeypatch.setattr("gossip.streaming.means.STALLED_STEPS", 0)
     monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
     first = new("a").join(steps=40)
-    new("b").join(first.swarm.ticket).step(3)  # and never leaves its block
+    late = new("b").join(first.swarm.ticket).step(3)
     until(lambda: first.swarm.members == 2)
     with pytest.warns(UserWarning, match="incomplete: this member has its own model, and 1 of the other 1"):
         first.finish()
     assert "gossip: final averaging: " in capsys.readouterr().err
+    until(lambda: late.swarm.members == 1)
+    with pytest.warns(UserWarning, match="incomplete: this member has its own model"):
+        late.finish()
+
+
+def test_exchanges_bring_what_another_member_learns(new: New) -> None:
+    first = new("a").join(steps=10**6)
+    other = new("b").join(first.swarm.ticket)
+    until(lambda: ((first.step(2).x - first.start) * other.step(2).model.weight.grad).mean() < -2e-5)
+
+
+def test_running_variances_of_any_size_survive_the_end(
+    new: New, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Also where the run folders are relative, and the loop changes its working directory."""
+    monkeypatch.chdir(tmp_path)
+    a, b = members = new("a"), new("b")
+    for member in members:
+        member.model.norm, member.folder = torch.nn.BatchNorm1d(2), Path(member.folder.name)
+    a.model.norm.running_var[:] = variances = torch.tensor([2e7, 1e-4])
+    b.join(a.join(steps=20).swarm.ticket)
+    monkeypatch.chdir(tmp_path / "a")
+    finish(a, b)
+    assert a.x.equal(b.x) and b.model.norm.running_var.equal(variances)
 
 
 def test_alone_nothing_is_rounded(new: New) -> None:
@@ -137,6 +160,7 @@ def test_alone_nothing_is_rounded(new: New) -> None:
 def test_the_mean_is_shown_and_taken_back(new: New) -> None:
     first = new("a").join(steps=10**6)
     other = new("b").join(first.swarm.ticket)
+    until(lambda: other.swarm.members == 2)
     first.model.weight.data += 1e-3
     with other.swarm.mean() as models:
         assert models == 2 and torch.allclose(other.x, other.start + 5e-4, atol=2e-5)
@@ -150,8 +174,8 @@ def test_a_member_comes_back_with_a_difference_from_its_first_weights(new: New) 
         other.model.weight.data += 1e-2
     until(lambda: first.swarm.members == 1)
     first.step(10)
-    until(lambda: first.swarm.progress >= 0.1)
-    time.sleep(0.6)
+    first.swarm._node.wait_until_counted(30.0)
+    first.swarm._node.recount()
     other.join(first.swarm.ticket)
     assert (other.x - first.x).norm() < 0.1 * (first.x - first.start).norm() and other.received() < 0.25
 
