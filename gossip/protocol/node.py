@@ -430,6 +430,7 @@ class Node:
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)
+        self.life.settling.on_read(event.peer, event.blocks, event.failed)
         if event.failed < event.blocks:
             self.life.settling.on_averaged(event.peer, now, has_answered=True)
             if self.membership.is_alive(event.peer):  # else the offer has waited for us since before the peer left
@@ -458,6 +459,7 @@ class Node:
         if peer is not None and self.phase == Phase.SETTLING and share == 1.0:
             if event.failed < event.blocks:
                 self.life.settling.on_averaged(peer, now, has_answered=False)
+            self.life.settling.on_read(peer, event.blocks, event.failed)
             self.life.settling.on_mixed(event.distance, event.blocks, event.failed)
         effects = self.exchanges.on_mixed(event.exchange_id, event.blocks, event.failed, now, event.momentum_mixed)
         return effects + self._count_work_of(peer, now) if event.failed < event.blocks else effects

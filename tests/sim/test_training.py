@@ -121,9 +121,10 @@ def test_two_nodes_whose_offers_meet_on_the_way_stay_together() -> None:
 
 
 @pytest.mark.slow
-def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost() -> None:
+@pytest.mark.parametrize("seed", [4, 5])  # in both, one member falls behind in the final averaging
+def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost(seed: int) -> None:
     """Lost offers and answers cost exchanges, not the run; whoever comes late takes the state, not the time."""
-    play = TrainingSwarm(seed=4, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
+    play = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
     for shard, name in enumerate("abc"):
         play.add(name, shard, ("a",) if shard else ())
     half_time = lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5  # noqa: E731

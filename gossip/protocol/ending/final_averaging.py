@@ -68,6 +68,7 @@ class FinalAveraging:
         self._lonely_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
         self._has_strays = False  # blocks that failed in it
+        self._unreadable: set[bytes] = set()  # partners with which many blocks have failed, and some still do
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # of the plan
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
@@ -106,6 +107,19 @@ class FinalAveraging:
             self._plan.on_averaged(peer)
             if has_answered:
                 self._answered_at = now
+
+    def on_read(self, peer: bytes, blocks: int, failed: int) -> None:
+        """Takes the number of failed blocks in an exchange with `peer`, whichever side began it.
+
+        Ranges shrink as models meet, so a member that has missed a round cannot be read by the others. Each failure
+        widens the ranges again, and the others stay until that has worked.
+        """
+        if not self.has_begun or 2 * blocks <= self._largest:
+            return
+        if failed <= STRAY_SHARE_MAX * blocks:
+            self._unreadable.discard(peer)
+        elif failed >= FAILED_SHARE_MAX * blocks:
+            self._unreadable.add(peer)
 
     def on_mixed(self, distance: float, blocks: int, failed: int) -> None:
         """Takes the result of an exchange that we began, with an offer of the whole model.
@@ -171,14 +185,16 @@ class FinalAveraging:
             self._completed_before = self._completed
             if len(partners) == sum(map(is_trained, others)):
                 self._plan, self._exchange_at = DimensionExchange(self._membership.key, partners, self.exchanges), now
+        are_readable = self._unreadable.isdisjoint(partners)
         if self._plan:
             partner = partners.get(self._plan.partner or b"")
             if partner and partner.state == State.ALIVE:
                 return False
-            if self._plan.is_over and self._plan.is_exact and self._distance < math.inf:
+            if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_readable:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
         rounds = EXCHANGES if self._distance < AGREED and not self._has_strays else EXCHANGES_MAX
+        rounds = rounds if are_readable else 2 * EXCHANGES_MAX
         return self._completed - self._completed_before >= rounds * self.exchanges
 
 
