@@ -69,7 +69,7 @@ def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.95, 9.0)])
+@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.95, 2.5)])
 def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
     split: str, accuracy: float, megabytes: float
 ) -> None:
