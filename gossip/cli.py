@@ -45,6 +45,7 @@ from gossip.commands import meet as meeting
 from gossip.commands import ticket as tickets
 from gossip.commands.options import meet, open_port, sample
 from gossip.commands.sections import SectionedGroup
+from gossip.history import COMPLETED
 
 as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 data_dir = click.option("--data-dir", default="", help="Folder that holds the data files.")
@@ -267,7 +268,7 @@ def node(
     if not follow:
         _print_whereabouts(result["run"])
     _print_json(result, as_json)
-    if stay and result["outcome"] == "finished":
+    if stay and result["outcome"] in COMPLETED:
         wait_to_be_stopped()
 
 

@@ -19,8 +19,9 @@ from typing import Any
 Event = dict[str, Any]
 
 OLDER_KEPT = 2  # full files that are kept beside events.jsonl
-ENDS = ("finished", "left", "killed", "failed")
-GONE = ENDS[1:]  # before the run was over
+COMPLETED = ("finished", "cut off")  # a node trained to the end of the run: with the swarm, or without a link to it
+GONE = ("left", "killed", "failed")  # it ended before the run was over
+ENDS = (*COMPLETED, *GONE)
 LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; the picture marks it
 RECENT = 4  # statuses from which rates are taken
 NUMBERS = (int, float)
@@ -307,7 +308,7 @@ class RunHistory:
         share, counted = latest.get("progress"), latest.get("swarm_samples")
         if wanted and share and counted:
             told = counted / share
-            has_finished = any(node.end == "finished" for node in self.nodes.values())
+            has_finished = any(node.end in COMPLETED for node in self.nodes.values())
             if told > (1 + SAME) * wanted or (has_finished and told < (1 - SAME) * wanted):
                 wanted = told
         return max(share or 0.0, min(1.0, samples / wanted)) if wanted else share

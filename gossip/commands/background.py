@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.history import COMPLETED
+
 if TYPE_CHECKING:
     from gossip.deploy.background import DetachedConsole
 
@@ -79,7 +81,7 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
         click.echo(f"{shown}: it said goodbye at step {result['steps']:,}{accuracy}; everything is saved")
     else:
         click.echo(f"{shown}: the node ended without saving a result; see the end of {shown}/{LOG_NAME}")
-    if result.get("outcome") != "finished":
+    if result.get("outcome") not in COMPLETED:
         click.echo(f"go on with\n  gossip node --run-dir {shown}")
     if as_json:
         click.echo(strict_json(stopped))

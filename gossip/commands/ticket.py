@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import duration
+from gossip.history import COMPLETED
 
 
 @click.command()
@@ -58,7 +59,7 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
         ways_in = ", ".join(described(each) for each in addresses if not are_for_one_network([each]))
         click.echo(f"from outside the local network, it works only while a member runs at {ways_in}", err=True)
     result = folder.notes().get("result") or {}
-    if "nodes" in result or result.get("outcome") == "finished":
+    if "nodes" in result or result.get("outcome") in COMPLETED:
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
     if as_json:
         found = {"ticket": minted.text(), "expires": minted.expiry, "doors": addresses}

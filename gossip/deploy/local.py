@@ -20,7 +20,7 @@ import msgspec
 
 from gossip.deploy.local_result import add_up
 from gossip.errors import GossipError, cause
-from gossip.history import NodeHistory
+from gossip.history import COMPLETED, NodeHistory
 from gossip.identity.owner import OwnerKey
 from gossip.observe import Event, EventFile, parse_event, strict_json
 from gossip.process.attached import AttachedProcesses, tell
@@ -227,7 +227,7 @@ class Launcher:
 
     def survivors(self) -> list[LocalNode]:
         """Nodes that finished the run with a trained model; where it was stopped, also those that left in order."""
-        ends = ("finished", "left") if self.was_stopped else ("finished",)
+        ends = (*COMPLETED, "left") if self.was_stopped else COMPLETED
         return [c for c in self.children.values() if c.end in ends and c.result and has_model(c.result)]
 
     # -- Nodes ---------------------------------------------------------------------------------------
@@ -318,7 +318,7 @@ class Launcher:
             child.end = "left"
             return
         child.end, words = "failed", child.last_error()
-        if child.joined_at is None and any(other.end == "finished" for other in self.children.values()):
+        if child.joined_at is None and any(other.end in COMPLETED for other in self.children.values()):
             words += " (the run was over by then: too few samples for so many nodes?)"  # no member was left to join
         self._record({"t": round(time.time(), 4), "node": child.name, "event": "failed", "why": words})
         self._on_failure(child, words)

@@ -26,6 +26,7 @@ from gossip.deploy.ssh.remote.files import size_of, write
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.deploy.ssh.remote.job_script import job_script, seconds_before_the_end
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError
+from gossip.history import COMPLETED
 from gossip.identity.key_files import create_secret
 from gossip.live.node import NodeOptions, run_node
 from gossip.net.security import KEY_FILE_HEAD
@@ -79,7 +80,7 @@ class QueuedNode:
                 outcome = "left"
             except RunIsFinishedError:
                 return "finished"
-        if outcome != "finished" and (self._is_out_of_time or self._is_preempted()):
+        if outcome not in COMPLETED and (self._is_out_of_time or self._is_preempted()):
             self._queue_again()
             return "goes on later"
         return outcome

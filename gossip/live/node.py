@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from gossip.data.download import DOWNLOADED
 from gossip.errors import GossipError, SpecError
+from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop, ticket_of
 from gossip.live.node_data import ChunkedData, GivenData, OwnData, WholeData, open_data
@@ -296,8 +297,9 @@ class _TrainingNode:
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
         result = self._save_result(result, trainer.x if is_good else None)
-        if result["outcome"] == "finished":
-            self._judge_length(result)
+        if result["outcome"] in COMPLETED:
+            if has_learnt:
+                self._judge_length(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
         self.observe("finished", result | _line_bytes(self.ledger))

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.errors import NetworkError, SpecError
+from gossip.history import COMPLETED
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import FoundSwarm
 from gossip.net.client import ANSWER_TIMEOUT_S, Seen, SwarmClient
@@ -53,7 +54,7 @@ def is_over(run: RunFolder) -> bool:
     """Whether the run has ended, as far as its folder on this machine tells."""
     result = run.notes().get("result") or {}
     ends = [result.get("outcome"), *(node.get("end") for node in result.get("nodes") or ())]
-    return "finished" in ends
+    return any(end in COMPLETED for end in ends)
 
 
 def check_command(name: str, value: str) -> None:

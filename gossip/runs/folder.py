@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from gossip import __version__
 from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError, cause
-from gossip.history import RunHistory
+from gossip.history import COMPLETED, RunHistory
 from gossip.observe import EventFile, strict_json, unreadable
 from gossip.runs.checkpoint import Checkpoints
 from gossip.spec import Experiment, from_canonical, recipe_to_toml
@@ -115,7 +115,7 @@ class RunFolder:
     def is_finished(self) -> bool:
         """Whether the node of this folder has reached the end of the run. Raises SpecError."""
         result = self.notes().get("result")
-        return isinstance(result, dict) and result.get("outcome") == "finished"
+        return isinstance(result, dict) and result.get("outcome") in COMPLETED
 
     @property
     def owner_key(self) -> Path:

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from gossip.history import COMPLETED
 from gossip.observe import older_files, strict_json
 from gossip.runs.run_row import Row, read_row, time_of
 from gossip.util.atomic_files import write_atomically
@@ -166,7 +167,7 @@ def _joined(run: Row, job: Row) -> Row:
     """A run that a job has trained, with what only the job tells."""
     own = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
     own["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
-    was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] != "finished"  # so its nodes left
+    was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED  # so its nodes left
     if was_ended or (not run["outcome"] and job["state"] != "finished"):
         own["state"] = run["state"] if job["state"] == "running" and run["state"] == "preparing" else job["state"]
     return run | own

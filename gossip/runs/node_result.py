@@ -31,22 +31,23 @@ def node_result(
 ) -> dict[str, Any]:
     """The result as plain data.
 
-    outcome: finished, left or failed. steps, samples: this node's own. accuracy: a fraction, on `looked_at` held-out
-    samples. failed_share: share of the recently exchanged blocks that failed.
+    outcome: finished, left or failed; the first becomes "cut off" where the node has lost all links. steps, samples:
+    this node's own. accuracy: a fraction, on `looked_at` held-out samples; the result has None if there is no model.
+    failed_share: share of the recently exchanged blocks that failed.
     """
-    traffic = ledger.totals()
+    traffic, is_trained = ledger.totals(), steps > 0 or node.life.holds_the_swarms
     return {
         "id": name,
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
-        "outcome": outcome,
+        "outcome": "cut off" if outcome == "finished" and node.membership.cut_off_from else outcome,
         "why": why,
         "cut_off_from": node.membership.cut_off_from,  # members; if any, the model is not the swarm's
         "steps": steps,
-        "has_model": steps > 0 or node.life.holds_the_swarms,
+        "has_model": is_trained,
         "samples": samples,
         "swarm_samples": node.progress.samples,
-        "accuracy": accuracy,
-        "looked_at": looked_at,
+        "accuracy": accuracy if is_trained else None,
+        "looked_at": looked_at if is_trained else 0,
         "bytes_sent": ledger.total_bytes("sent"),
         "bytes_received": ledger.total_bytes("received"),
         "bytes_by_kind": {

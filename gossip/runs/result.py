@@ -13,7 +13,7 @@ import numpy as np
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
-from gossip.history import NodeHistory
+from gossip.history import COMPLETED, NodeHistory
 from gossip.models.interface import FlatModel
 from gossip.models.model import Model
 from gossip.protocol.interface.class_balance import balanced_accuracy
@@ -126,7 +126,7 @@ def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
 def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
     """One row of `nodes`. Times are seconds since the first node began to train."""
     figures = history.figures
-    ended_early = history.end != "finished" and history.ended_at is not None
+    ended_early = history.end not in COMPLETED and history.ended_at is not None
     return {
         "id": history.name,
         "shard": history.shard,

@@ -90,6 +90,8 @@ def _outcome(notes: Mapping[str, Any], result: Mapping[str, Any], later: RunHist
     ends = {str(_table(node).get("end")) for node in notes.get("nodes") or ()}
     if result and (not ends or "finished" in ends):
         return "finished"
+    if "cut off" in ends:
+        return "cut off"
     return "failed" if "failed" in ends else "stopped" if ends else ""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from gossip.history import Event, measured
+from gossip.history import COMPLETED, Event, measured
 
 
 class Moment(NamedTuple):
@@ -45,7 +45,7 @@ def moments_of(events: Iterable[Event]) -> list[Moment]:
         for key, counts in (("bytes_sent", bytes_sent), ("samples", samples)):
             if key in event:
                 counts[node] = max(counts.get(node, 0), event[key])
-        if name in ("killed", "failed") or (name == "finished" and event.get("outcome") != "finished"):
+        if name in ("killed", "failed") or (name == "finished" and event.get("outcome") not in COMPLETED):
             accuracy.pop(node, None)
             if event.get("looked_at"):
                 now, left[node] = seconds, event["accuracy"]

@@ -388,7 +388,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{e.get('left_s', 0.0):.0f} s"
     ),
     "classes_absent": lambda e: (
-        f"no member with {some_of(e['classes'])} is here any more: training goes on, and preserves what it can of that"
+        f"no member with {some_of(e['classes'])} is here any more: further training preserves what it can of that"
         if e.get("classes")
         else "every class that had left is back"
     ),

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import ENDS, GONE, accuracy_note, accuracy_of, some_of
+from gossip.history import COMPLETED, ENDS, GONE, accuracy_note, accuracy_of, some_of
 from gossip.live.status import OLDER, UNHEARD, Report
 from gossip.protocol.interface.routes import meeting_point_of
 from gossip.spec.units import duration
@@ -109,7 +109,7 @@ def _past_lines(report: Report) -> list[str]:
     states = {node["state"] for node in report["nodes"]}
     how_it_is = "does not answer"
     if states and states <= set(ENDS):
-        how_it_is = "is over" if "finished" in states else "has stopped"
+        how_it_is = "is over" if states & {*COMPLETED} else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
             how_it_is += " here, cut off from the swarm"
     at = swarm["last_event"]

@@ -23,7 +23,7 @@ MLFLOW_AT_ONCE = 1_000  # metrics in one call, as MLflow allows
 MLFLOW_PARAMS = 100  # likewise
 TEXT_MAX = 500  # of a setting
 MLFLOW_TAG = "gossip.run"
-MLFLOW_STATES = {"finished": "FINISHED", "failed": "FAILED"}  # of a run that is over; others were killed
+MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}  # other ended runs were killed
 
 
 class Point(NamedTuple):

@@ -19,7 +19,7 @@ from gossip.apps.volunteer.priority import CpuThrottle, give_time_to_leave, limi
 from gossip.apps.volunteer.runs import OpenRun
 from gossip.apps.volunteer.status import State
 from gossip.apps.volunteer.traffic import Meter, TrafficLog
-from gossip.history import Event
+from gossip.history import COMPLETED, Event
 from gossip.net.join import ADVICE
 from gossip.process.attached import AttachedProcesses, tell
 from gossip.process.processes import error_in, last_lines
@@ -137,7 +137,7 @@ class NodeProcess:
     @property
     def is_over(self) -> bool:
         """Whether the run has reached its end; known once the process has ended."""
-        return self.result.get("outcome") == "finished" or self._process.returncode == FINISHED_BEFORE
+        return self.result.get("outcome") in COMPLETED or self._process.returncode == FINISHED_BEFORE
 
     def exit_reason(self) -> str:
         """Why it has ended by itself, in one sentence."""

@@ -23,13 +23,14 @@ from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel, wheels_in
 from gossip.errors import GossipError, NetworkError
+from gossip.history import COMPLETED
 from gossip.net.tickets import parse_ticket
 from gossip.ui.console import counted
 
 READY_WITHIN_S = 300.0  # for a node to start: it compiles and loads its data first
 GOODBYE_S = 60.0  # for a node to save, make a last backup and leave; then it is killed
 TICKET_LEFT_S = 300.0  # a ticket that expires sooner is not used
-OVER = ("finished",)  # nodes in these states are not started again
+OVER = COMPLETED  # nodes in these states are not started again
 
 
 class Operations:

@@ -146,6 +146,6 @@ class NodeFolder:
         if pid:
             return status.get("phase", "starting")
         result = read_json(self.run / "run.json").get("result") or {}
-        if finished or result.get("outcome") == "finished":  # any other outcome is that of an earlier process
-            return finished.get("outcome", "finished")
+        if finished or result.get("outcome") in ("finished", "cut off"):  # any other is that of an earlier process
+            return (finished or result).get("outcome", "finished")
         return "died" if self._process() else "not started"
