@@ -95,6 +95,8 @@ def meeting_point(port: int, host: str, relay_rate: float | None, relay_per_day:
 
 def introduction(point: MeetingPoint) -> str:
     """Where the point listens, how nodes use it, and its caps."""
+    from gossip.net.virtual_networks import virtual_network
+
     limits = point.limits
     place = {"::": "IPv4 and IPv6", "0.0.0.0": "IPv4"}.get(point.ip, point.ip)
     lines = [
@@ -107,6 +109,8 @@ def introduction(point: MeetingPoint) -> str:
     ]
     if limits.connections_max < DEFAULTS.connections_max:
         lines.append(f"takes only {limits.connections_max} connections; for more, raise the limit on open files")
+    if obstacle := virtual_network():
+        lines.append(f"warning: {obstacle}")
     return "\n".join(lines)
 
 

@@ -144,11 +144,12 @@ def _tell(entry: Entry, places: tuple[str, ...]) -> None:
     from gossip.apps.directory.publishing import is_local
     from gossip.net.tickets import parse_ticket
     from gossip.protocol.interface.routes import described
-    from gossip.spec.addresses import WAYS_IN
+    from gossip.spec.addresses import WAYS_IN, are_for_one_network, unless_ipv6
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
     seeds = [address for address, _ in parse_ticket(entry.ticket).seeds]
     click.echo(f"published in {_listed(places)}")
     click.echo(f"valid until {until}; newcomers connect to {', '.join(map(described, seeds))}", err=True)
-    if all(map(is_local, ",".join(seeds).split(","))):
-        click.echo(f"nobody outside your network can connect there; for them, start a node with {WAYS_IN}", err=True)
+    if (is_at_home := are_for_one_network(seeds)) or all(map(is_local, ",".join(seeds).split(","))):
+        limit = f"nobody outside your network can connect there{unless_ipv6(seeds) * is_at_home}"
+        click.echo(f"{limit}; for them, start a node with {WAYS_IN}", err=True)

@@ -34,11 +34,12 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     """
     from gossip.errors import SpecError
     from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
+    from gossip.net.address_notes import ticket_note
     from gossip.net.tickets import SEEDS_MAX
     from gossip.observe import strict_json
     from gossip.protocol.interface.routes import described
     from gossip.runs import RunFolder
-    from gossip.spec.addresses import ONE_NETWORK, WAYS_IN, are_for_one_network
+    from gossip.spec.addresses import are_for_one_network
 
     folder = RunFolder.open(Path(run)) if run else newest_run()
     endpoints = swarm_of_run(folder).endpoints[:SEEDS_MAX]
@@ -53,8 +54,8 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     addresses = [address for address, _ in endpoints]
     places = dict.fromkeys(described(address) for several in addresses for address in several.split(","))
     click.echo(f"valid until {until}; connects to {', '.join(places)}", err=True)
-    if are_for_one_network(addresses):
-        click.echo(f"{ONE_NETWORK} a node with {WAYS_IN}", err=True)
+    if note := ticket_note(addresses):
+        click.echo(note, err=True)
     elif are_for_one_network(addresses[:1]):
         ways_in = ", ".join(described(each) for each in addresses if not are_for_one_network([each]))
         click.echo(f"from outside the local network, it works only while a member runs at {ways_in}", err=True)

@@ -7,9 +7,11 @@ dial its members, and goes on.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 
 from gossip.errors import NetworkError
 from gossip.live.node_folder import NodeOptions
+from gossip.net.address_notes import vpn_note
 from gossip.net.join import REGISTER_S
 from gossip.net.port_mapping import PortMapping
 from gossip.net.transport import ZmqTransport
@@ -35,9 +37,14 @@ class BehindRouter:
         """
         transport, options = self._transport, self._options
         if not transport.endpoint:
-            if begins and (self._own_points or options.open_port):
-                raise NetworkError("--meet and --open-port need a node that listens; leave out --listen none")
+            if self._own_points or options.open_port:
+                problem = "--meet and --open-port need a node that listens; leave out --listen none"
+                if begins:
+                    raise NetworkError(problem)
+                say(problem)
             return
+        if not self._machine.announced and (note := vpn_note(transport.endpoint)):
+            say(note)
         follows = NONE not in options.meet and self._machine.announced != NONE
         points = [*self._own_points, *(meeting_points_in(",".join(known)) if follows else ())]
         if points:
@@ -57,19 +64,27 @@ class BehindRouter:
             mapping.close()
 
     def _open_port(self, say: Callable[[str], object], *, is_needed: bool) -> None:
-        listened = self._transport.endpoint.removeprefix("tcp://")
+        transport = self._transport
+        listened = transport.endpoint.removeprefix("tcp://")
+
+        def on_change(address: str) -> None:
+            transport.set_mapped_address(address)
+            opened = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
+            transport.call_soon(partial(say, opened if address else "lost its port at the router, and keeps trying"))
+
         try:
             if is_loopback(listened):
                 raise NetworkError(f"cannot open a port: a router cannot reach {listened}; leave out --listen")
-            self._mapping = PortMapping(int(listened.rpartition(":")[2]), self._transport.set_mapped_address)
+            port = int(listened.rpartition(":")[2])
+            self._mapping = PortMapping(port, on_change, secret=transport.derived_secret(b"port mapping"))
             address = self._mapping.open()
         except NetworkError as error:
-            self.close()
             if is_needed:
+                self.close()
                 raise
-            say(f"goes on without an open port: {error}")
+            say(f"goes on without an open port{', and keeps trying' * bool(self._mapping)}: {error}")
             return
-        self._transport.set_mapped_address(address)
+        transport.set_mapped_address(address)
         say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
 
 

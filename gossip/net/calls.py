@@ -30,6 +30,8 @@ from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
+NO_NETWORK = "NO_NETWORK"  # of one that cannot leave this machine
+_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}  # of failed calls that are not the point's fault
 SESSIONS_MAX = 16  # each has a thread, and other members choose the points that we call at
 CALLERS_MAX = 256  # introductions that are remembered until their relay is wanted
 _NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # failures of a punch that a relay may cure
@@ -78,9 +80,12 @@ class _Call:
     deadline: float  # for the point's answer
     stage: _Stage = _Stage.CALLING
     token: str = ""
+    handshake: LinkRefused | AddressTried | None = None  # the failure of a punch that had got its connection
 
     def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
-        """The peer has refused nothing, and a later call may succeed."""
+        """A later call may succeed. A peer that was reached directly has not failed for lack of a relay."""
+        if self.handshake is not None:
+            return self.handshake
         if self.is_trial:
             return AddressTried(self.peer, self.address, "UNREACHABLE")
         return LinkRefused(self.peer, self.address, code, reason)
@@ -142,6 +147,7 @@ class Calls:
         if result.code not in _NO_CONNECTION:
             self._calls.remove(call)
             return False
+        call.handshake = result if result.code == "NO_HANDSHAKE" else None
         self._ask_for_relay(call, now)
         return True
 
@@ -196,7 +202,7 @@ class Calls:
             case CallFailed(peer, code, reason):
                 if call := next((one for one in calls if one.peer == peer and one.stage is not _Stage.PUNCHING), None):
                     self._calls.remove(call)
-                    yield call.failure(reason, "UNREACHABLE" if code == "NOT_THERE" else POINT_FAILED)
+                    yield call.failure(reason, _CODES.get(code, POINT_FAILED))
 
     def _on_called(self, point: str, introduced: Introduced) -> Iterator[Step]:
         self._callers[point, introduced.token] = introduced

@@ -42,7 +42,7 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
-from gossip.spec.addresses import are_for_one_network
+from gossip.spec.addresses import are_for_one_network, unless_ipv6
 
 WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
@@ -359,8 +359,9 @@ def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
         addresses.setdefault(reason, []).append(described(address))
     reasons = "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
-    are_private = are_for_one_network(address for address, _ in endpoints)
-    return f"no member answers{' at these private addresses, which work in one network only' * are_private}: {reasons}"
+    dialed = [address for address, _ in endpoints]
+    limit = f" at these addresses, which work in one network only{unless_ipv6(dialed)}"
+    return f"no member answers{limit * are_for_one_network(dialed)}: {reasons}"
 
 
 def _shortened(addresses: Sequence[str]) -> str:

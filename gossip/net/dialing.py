@@ -55,10 +55,12 @@ DIAL_TIMEOUT_S = DIAL_PATIENCE_S
 # The stages of a link before it is up, in their order, and what it means if it ends there.
 _FAILURES = {
     "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
-    "NO_HANDSHAKE": "something answers there, but it does not hold the expected key (the ticket is wrong, "
-    "that node has a new key, or another program has its port now), or it bans ours, or it is still starting",
+    "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
+    "or it has a new key, bans ours, or is still starting",
     "NO_WELCOME": "it did not answer our hello",
 }
+# The kernel accepts connections for a process that does not run.
+_SILENT = "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
 _FAILURES_BY_ROUTE = {
     (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
     (Route.RELAYED, "UNREACHABLE"): "the meeting point takes no connection for its relay",
@@ -278,12 +280,14 @@ class DialedLink:
             self._stage = "UNREACHABLE"
             self._say_hello(now)
         else:
-            yield self._fail(self._furthest, self._what_failed())
+            yield self._fail(self._furthest, self._what_failed(now))
 
-    def _what_failed(self) -> str:
+    def _what_failed(self, now: float) -> str:
         if self._numbers is not None:
             return f"the name {host_of(self.address)} is still being looked up; is this machine's name server up?"
-        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), _FAILURES[self._furthest])
+        is_silent = self._stage == self._furthest == "NO_HANDSHAKE" and now >= self._welcome_by
+        usual = _SILENT if is_silent else _FAILURES[self._furthest]
+        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), usual)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""

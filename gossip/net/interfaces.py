@@ -5,9 +5,11 @@ Whether they can be reached from outside is not known here; protocol/connections
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -20,6 +22,11 @@ IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 _INWARD = ("docker", "br-", "virbr", "lxc", "cni", "veth")
 # Reserved for documentation. Only the route to them is looked up; nothing is sent.
 _FAR_AWAY = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
+_TUNNELS = ("tun", "tap", "wg", "vpn", "zt")  # tunnels with other names are known by their point-to-point flag
+_PROVIDERS = ("ww", "rmnet", "clat", "v4-", "venet")  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
+_WSL_NAME_SERVER = "10.255.255.254"  # on the loopback interface
+IPV6_TABLE = Path("/proc/net/if_inet6")
+_TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* in that table
 
 
 def reachable_hosts(host: str) -> list[str]:
@@ -27,22 +34,60 @@ def reachable_hosts(host: str) -> list[str]:
 
     Global addresses come first, as everybody can use them. A private one costs each peer outside the local network a
     failed attempt. "::" listens on IPv4 too. Loopback is returned only where there is nothing else.
+    Addresses that a VPN hides are left out.
     """
     listened = _ip(host.strip("[]"))
     if not listened.is_unspecified:
         return [_text(listened)]
     versions = (4,) if listened.version == 4 else (4, 6)
     sources = [source_address(*_FAR_AWAY[version]) for version in versions]
-    found = [(name, address) for name, address in _addresses() if address.version in versions]
-    return [_text(address) for address in best_first(found, sources)] or ["127.0.0.1"]
+    hidden = hidden_by_vpn()
+    found = [(name, address) for name, address in _addresses() if address.version in versions and address not in hidden]
+    return [_text(address) for address in best_first(found, sources, _ipv6_flags())] or ["127.0.0.1"]
 
 
-def best_first(found: Iterable[tuple[str, IPAddress]], sources: Sequence[str]) -> list[IPAddress]:
-    """The addresses worth advertising, of (interface, address) pairs. sources: those in outgoing packets, preferred.
+def outgoing_address() -> str:
+    """Ours in packets to the internet, IPv4 if there is one; "" on a machine that is offline."""
+    return source_address(*_FAR_AWAY[4]) or source_address(*_FAR_AWAY[6])
 
-    One per interface, IP version and scope, since a machine may have many temporary IPv6 addresses.
+
+def vpn_interface() -> str:
+    """The VPN through which this machine reaches the internet, or "".
+
+    The kernel is asked which way packets take, since OpenVPN and WireGuard leave the default route in place.
     """
-    ranked = sorted(found, key=lambda one: (not one[1].is_global, str(one[1]) not in sources, one[1].version, one[0]))
+    found, source = _addresses(), outgoing_address()
+    name = next((name for name, address in found if str(address) == source), "")
+    if not name or all(other == name for other, _ in found):  # a VPN runs over another interface
+        return ""
+    if name.startswith(_PROVIDERS) or (name.startswith("ppp") and _ip(source).is_global):
+        return ""
+    state = psutil.net_if_stats().get(name)
+    return name if name.startswith(_TUNNELS) or (state and "pointopoint" in state.flags) else ""
+
+
+def hidden_by_vpn() -> list[IPAddress]:
+    """The global addresses outside the VPN, if one is in use. They would tell where this machine is."""
+    vpn = vpn_interface()
+    return [address for name, address in _addresses() if name != vpn and address.is_global] if vpn else []
+
+
+def best_first(
+    found: Iterable[tuple[str, IPAddress]], sources: Sequence[str], flags: Mapping[IPAddress, int] | None = None
+) -> list[IPAddress]:
+    """The addresses worth advertising, of (interface, address) pairs: one per interface, IP version and scope.
+
+    sources: those in outgoing packets, which are preferred, with the others of their /64. flags: of IPv6 addresses.
+    A stable address comes before a temporary one, which lasts for days at most (RFC 8981).
+    """
+    prefixes = [_ip(source).packed[:8] for source in sources if source]
+
+    def rank(one: tuple[str, IPAddress]) -> tuple[object, ...]:
+        name, ip = one
+        flaws = (flags or {}).get(ip, 0) & (_TEMPORARY | _DUPLICATE | _DEPRECATED)
+        return not ip.is_global, ip.packed[:8] not in prefixes, flaws, str(ip) not in sources, ip.version, name
+
+    ranked = sorted(found, key=rank)
     best: dict[tuple[str, int, bool], IPAddress] = {}
     for name, address in ranked:
         best.setdefault((name, address.version, address.is_global), address)
@@ -60,6 +105,14 @@ def _is_link_local(entry: Any) -> bool:
     return entry.family == socket.AF_INET6 and ipaddress.ip_address(entry.address).is_link_local
 
 
+def _ipv6_flags() -> dict[IPAddress, int]:
+    """Only Linux tells them."""
+    with contextlib.suppress(OSError):
+        rows = map(str.split, IPV6_TABLE.read_text(errors="replace").splitlines())
+        return {ipaddress.IPv6Address(int(row[0], 16)): int(row[4], 16) for row in rows}
+    return {}
+
+
 def _addresses() -> list[tuple[str, IPAddress]]:
     """(interface, address) of each address that other machines may be able to reach."""
     is_up = {name: state.isup for name, state in psutil.net_if_stats().items()}
@@ -71,7 +124,7 @@ def _addresses() -> list[tuple[str, IPAddress]]:
             address = _ip(entry.address.partition("%")[0])
             if not (address.is_loopback or address.is_link_local or address.is_unspecified or address.is_multicast):
                 found.append((name, address))
-    return [one for one in found if not one[0].startswith(_INWARD)] or found
+    return [one for one in found if not one[0].startswith(_INWARD) and one != ("lo", _ip(_WSL_NAME_SERVER))] or found
 
 
 def _ip(text: str) -> IPAddress:

@@ -7,17 +7,17 @@ none, the experiment. So the engine is made afterwards, complete, and protocol/ 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from gossip.errors import NetworkError
 from gossip.net.address_turns import MEETING_POINT_S
-from gossip.net.calls import POINT_FAILED
+from gossip.net.calls import NO_NETWORK, POINT_FAILED
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.routes import described, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
-from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback
+from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback, unless_ipv6
 
 JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
 REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
@@ -26,13 +26,17 @@ CONNECT_S_MIN = 0.75
 REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
-MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED})
+MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED, NO_NETWORK})
 
 ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
     "or `swarm.ticket` in Python"
 )
-POINT_ADVICE = "tell whoever runs the meeting point, or start that member with --open-port and use its new ticket"
+POINT_ADVICE = (
+    "check that your own network does not block the meeting point's port; then tell whoever runs the meeting point, "
+    "or start that member with --open-port and use its new ticket"
+)
+NETWORK_ADVICE = "check this machine's connection and firewall"
 
 
 def _connect_s_of(address: str, addresses: Sequence[str]) -> float:
@@ -82,6 +86,11 @@ class _Seed:
     @property
     def has_answered(self) -> bool:
         return self.is_final or len(self.refused) == len(self.addresses)
+
+    @property
+    def point_codes(self) -> set[str]:
+        """How the dials through its meeting points have failed."""
+        return {why.code for address, why in self.refused.items() if address in self._through_points}
 
     def reasons(self, timeout_s: float) -> list[str]:
         """Each address and why it failed, for a person. Meeting points come first: they are the likely way in."""
@@ -135,21 +144,23 @@ def join_swarm(
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
     if any(seed.is_final for seed in seeds.values()):
         advice = ""
-    elif any(refusal.code == POINT_FAILED for seed in seeds.values() for refusal in seed.refused.values()):
+    elif any(seed.point_codes == {NO_NETWORK} for seed in seeds.values()):
+        advice = f". To get in, {NETWORK_ADVICE}"
+    elif any(seed.point_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):  # no point knows better
         advice = f". To get in, {POINT_ADVICE}"
     else:
-        advice = advice_for(each for each, _ in ticket.seeds)
+        advice = advice_for([each for each, _ in ticket.seeds])
     told = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
     raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
 
 
-def advice_for(seeds: Iterable[str]) -> str:
+def advice_for(seeds: Sequence[str]) -> str:
     """Sentences to append to an error, where none of the members at these addresses has answered."""
     addresses = [address for several in seeds for address in several.split(",")]
-    if are_for_one_network(addresses):
+    if are_for_one_network(seeds):
         return (
-            ". This ticket names only private addresses. From the same network, check that its node still runs. From "
-            f"another, a router is in the way: start that node with {WAYS_IN}"
+            f". This ticket works in one network only{unless_ipv6(seeds)}. From the same network, check that its "
+            f"node still runs. From another, a router is in the way: start that node with {WAYS_IN}"
         )
     if any(map(meeting_point_of, addresses)) or all(map(is_loopback, addresses)):
         return ADVICE

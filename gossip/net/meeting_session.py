@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gossip.errors import NetworkError, PeerError
+from gossip.net.interfaces import outgoing_address
 from gossip.net.meeting import frames
 from gossip.net.meeting.limits import DEFAULTS, Allowance
 from gossip.net.meeting.opening import relay_opening as relay_opening
@@ -36,13 +37,21 @@ ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
 HANG_UP_S = 30.0  # after its last call, if the node does not wait there
 RETRY_FIRST_S, RETRY_MAX_S = 0.5, 15.0  # before the next connection; doubles each time
 _EVENTS_MAX = 1_024  # that nobody has taken
+# Failures to connect that the point has no part in.
+_NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
+_FORBIDDEN = "this machine's firewall forbids the connection"
+_OWN_FAULTS: dict[int | None, str] = {
+    **dict.fromkeys((errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), _NO_ROUTE),
+    **dict.fromkeys((errno.EPERM, errno.EACCES), _FORBIDDEN),
+}
 
 _REFUSALS = {
     frames.NOT_THERE: ("NOT_THERE", "that node does not wait at the meeting point {}"),
     frames.BUSY: ("BUSY", "the meeting point {} has too many calls"),
     frames.NO_RELAY: (
         "NO_RELAY",
-        "no direct link is possible, and the relay of {} is off or at its limit",
+        "that node does not answer directly (a router blocks it, or it is suspended), and the relay of {} is off or "
+        "at its limit",
     ),
 }
 
@@ -85,7 +94,7 @@ class RelayWanted:
 
 @dataclass(frozen=True, slots=True)
 class CallFailed:
-    """code: UNREACHABLE (the point is), NOT_THERE, BUSY or NO_RELAY."""
+    """code: UNREACHABLE (the point is), NO_NETWORK (because of this machine), NOT_THERE, BUSY or NO_RELAY."""
 
     peer: bytes
     code: str
@@ -236,8 +245,9 @@ class MeetingSession:
             self._is_lost = True
             self._report(Lost(why))
         if not self._proof:  # else the point may have restarted, and the next connection asks again
+            code = "NO_NETWORK" if why in _OWN_FAULTS.values() else "UNREACHABLE"
             for number in list(self._questions):
-                self._fail(number, "UNREACHABLE", f"the meeting point {self.point} cannot be reached: {why}")
+                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {why}")
 
     async def _connect_and_talk(self) -> str:
         """Returns why the connection has failed or ended; "" if it was no longer needed."""
@@ -254,7 +264,9 @@ class MeetingSession:
         except NetworkError as error:
             return str(error)
         except OSError as error:
-            return os.strerror(error.errno).lower() if error.errno else "it does not answer"
+            return (
+                _OWN_FAULTS.get(error.errno, os.strerror(error.errno).lower()) if error.errno else "it does not answer"
+            )
         return ""
 
     async def _connect(self) -> socket.socket:
@@ -263,6 +275,8 @@ class MeetingSession:
         while not answer.done():
             await self._is_looked_up.wait()
             self._is_looked_up.clear()
+        if answer.exception() and not outgoing_address():
+            raise NetworkError(_NO_ROUTE)
         failure: Exception = NetworkError("its name has no address")
         for self._proxy in answer.result():
             for port in dict.fromkeys((self._source_port, 0)):

@@ -16,10 +16,11 @@ from typing import Any
 from gossip import spec
 from gossip.errors import GossipError, NetworkError, PeerError
 from gossip.net import wire
+from gossip.net.address_notes import ticket_note, vpn_note
 from gossip.net.address_turns import MEETING_POINT_S
-from gossip.net.calls import POINT_FAILED
+from gossip.net.calls import NO_NETWORK, POINT_FAILED
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
-from gossip.net.join import MAY_PASS, POINT_ADVICE, REGISTER_S
+from gossip.net.join import MAY_PASS, NETWORK_ADVICE, POINT_ADVICE, REGISTER_S
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
@@ -28,7 +29,7 @@ from gossip.protocol.interface.messages import Ack, DialBack, DialBackRequest, F
 from gossip.protocol.interface.routes import Route, described, meeting_point_of, meeting_points_in
 from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp
 from gossip.spec import Experiment
-from gossip.spec.addresses import NONE, WAYS_IN, are_for_one_network, is_loopback, with_meeting_points
+from gossip.spec.addresses import NONE, WAYS_IN, are_for_one_network, is_loopback, unless_ipv6, with_meeting_points
 from gossip.spec.sections import NodeSpec
 
 TCP_TIMEOUT_S = 3.0
@@ -62,10 +63,11 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
         can_listen = _listen(transport, machine.endpoint, say)
         points = [point for point in meet if point != NONE]
         checkup.findings += map(_meeting_point, points)
+        if not machine.announced and (note := vpn_note(transport.endpoint)):
+            say(Finding("vpn", OK, note))
         if ticket is None:
-            if can_listen and are_for_one_network([with_meeting_points(transport.address, points)]):
-                found = f"private: only the local network can join this machine. For others, start with {WAYS_IN}"
-                say(Finding("address", OK, found))
+            if can_listen and (note := ticket_note([with_meeting_points(transport.address, points)])):
+                say(Finding("address", OK, note))
             say(Finding("members", UNKNOWN, "no ticket: nobody to dial", "gossip doctor --join TICKET"))
         else:
             say(_expiry(ticket))
@@ -99,7 +101,7 @@ def _meeting_point(point: str) -> Finding:
         problem = transport.meeting_problem(REGISTER_S)
     if problem:
         fix = f"on that machine: gossip meet --port {point.rpartition(':')[2]}, and open that port in its firewall"
-        return Finding(f"meet {point}", BAD, problem, fix)
+        return Finding(f"meet {point}", BAD, problem, f"{NETWORK_ADVICE}; {fix}")
     return Finding(f"meet {point}", OK, "a node can wait there")
 
 
@@ -185,7 +187,7 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
         yield Finding(name, OK, f"handshake done, welcome{route}")
         return
     code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
-    is_unreached = point and code in MAY_PASS
+    is_unreached = point and code in MAY_PASS - {NO_NETWORK}
     fix = f"gossip doctor --meet {point}; on the member's machine: gossip status" if is_unreached else _fix_for(code)
     yield Finding(name, WARN, f"{code}: {reason}", fix)
 
@@ -193,8 +195,8 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
 def _nobody(ticket: Ticket) -> Finding:
     found = f"none of the {len(ticket.seeds)} this ticket names lets us in"
     addresses = ",".join(address for address, _ in ticket.seeds)
-    if are_for_one_network([addresses]):
-        found += "; it names only private addresses, which cannot be reached from another network"
+    if are_for_one_network(address for address, _ in ticket.seeds):
+        found += f"; its addresses cannot be reached from another network{unless_ipv6([addresses])}"
         return Finding("members", BAD, found, f"start its node with {WAYS_IN}")
     fix = "a new ticket, from a member that runs: gossip ticket RUN"
     if meeting_points_in(addresses):
@@ -214,7 +216,7 @@ def _tcp(address: str) -> Finding:
     except OSError as error:
         why = "no answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
         fix = f"on that machine: gossip status; then, here: nc -vz {host} {port}"
-        cause = "it is in another network" if are_for_one_network([address]) else "its firewall"
+        cause = "it is in another network" if are_for_one_network([address]) else "its router or firewall"
         return Finding(f"dial {address}", WARN, f"{why}; {cause}, or it is not running", fix)
 
 
@@ -228,6 +230,8 @@ def _verdict(transport: ZmqTransport, key: bytes, timeout_s: float) -> LinkUp | 
 
 
 def _fix_for(code: str) -> str:
+    if code in MAY_PASS:
+        return NETWORK_ADVICE if code == NO_NETWORK else "on the member's machine: gossip status; gossip ticket RUN"
     if code in OTHER_KEY_CODES:
         return "a new ticket, made by a member: gossip ticket RUN"
     return "the same version of gossip on both: gossip --version"

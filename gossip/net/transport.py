@@ -11,7 +11,7 @@ import contextlib
 import math
 import socket
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 
 import zmq
@@ -123,6 +123,7 @@ class ZmqTransport:
         self._inputs: list[WireEvent] = []
         self._drops: Counter[tuple[bytes | None, str]] = Counter()
         self._watched: dict[int, Callable[[], object]] = {}
+        self._soon: deque[Callable[[], object]] = deque()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
@@ -242,6 +243,8 @@ class ZmqTransport:
         ready = dict(self._poller.poll(self._wait_ms(timeout_s)))
         for fd in [fd for fd in self._watched if fd in ready]:
             self._watched[fd]()
+        while self._soon:
+            self._soon.popleft()()
         now = self._clock()
         self._take(self._incoming.poll(ready, now))
         self._take(self._outgoing.poll(ready, now))
@@ -256,6 +259,11 @@ class ZmqTransport:
         """Make `poll` return now. Any thread may call this, even after `close`."""
         with contextlib.suppress(OSError):  # closed, or full of earlier wakes, which do as well
             self._wake_writer.send(b"!")
+
+    def call_soon(self, action: Callable[[], object]) -> None:
+        """Have the next `poll` call `action`. Any thread may call this."""
+        self._soon.append(action)
+        self.wake()
 
     def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
         """Have `poll` call `on_readable` whenever `fd` can be read, its end included."""

@@ -6,11 +6,12 @@ only; no name is looked up.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Iterable
 
 from gossip.errors import SpecError
+from gossip.protocol.connections import targets
+from gossip.protocol.connections.targets import ip_of
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
 from gossip.protocol.interface.routes import meeting_point_of, through
 
@@ -43,20 +44,7 @@ _SCOPED = r"\[[0-9A-Fa-f:.]+%[A-Za-z0-9._-]+\]"
 _ENDPOINT = re.compile(rf"tcp://(?P<host>\*|{_SCOPED}|{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
 _PORT = re.compile(r":?[0-9]{1,5}", re.ASCII)
 _PORT_MAX = 65_535
-# Not routed on the internet: RFC 1918, carrier-grade NAT (RFC 6598), unique local (RFC 4193) and link-local addresses.
-_PRIVATE_NETWORKS = tuple(
-    ipaddress.ip_network(network)
-    for network in [
-        "10.0.0.0/8",
-        "172.16.0.0/12",
-        "192.168.0.0/16",
-        "100.64.0.0/10",
-        "169.254.0.0/16",
-        "fc00::/7",
-        "fe80::/10",
-    ]
-)
-_PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal")
+_PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal", ".lan", ".localdomain", ".fritz.box")
 
 
 def is_address(text: str) -> bool:
@@ -115,12 +103,12 @@ def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> 
 
 def _typed_meeting_point(text: str, option: str) -> str:
     place = _bare(text)
-    if _ip_of(f"{place}:0") is not None and ":" in place:  # an IPv6 address without a port
+    if ip_of(f"{place}:0") is not None and ":" in place:  # an IPv6 address without a port
         place = f"[{place.strip('[]')}]"
     point = _typed_address(place if re.search(r":[^]]*$", place) else f"{place}:{MEETING_PORT}")
     host = point.rpartition(":")[0]
     is_number = host.startswith("[") or host.replace(".", "").isdigit()
-    ip = _ip_of(point)
+    ip = ip_of(point)
     if not is_address(point) or host == NONE or (is_number and (ip is None or ip.is_unspecified or ip.is_multicast)):
         raise SpecError(
             f"{option} {text[:80]!r}: expected HOST or HOST:PORT of a machine that runs `gossip meet`, like "
@@ -133,38 +121,37 @@ def _typed_meeting_point(text: str, option: str) -> str:
 
 def is_loopback(address: str) -> bool:
     """Whether HOST:PORT works on one machine only."""
-    ip = _ip_of(address)
+    ip = ip_of(address)
     return ip.is_loopback if ip is not None else f".{_host_of(address)}".endswith(".localhost")
 
 
 def is_private(address: str) -> bool:
     """Whether HOST:PORT works only inside one network or machine. One through a meeting point is like that point."""
     address = meeting_point_of(address) or address
-    if is_loopback(address):
-        return True
-    ip = _ip_of(address)
-    if ip is None:
-        return _host_of(address).endswith(_PRIVATE_DOMAINS)
-    return any(ip in network for network in _PRIVATE_NETWORKS)
+    return targets.is_local(address) or targets.is_private(address) or _host_of(address).endswith(_PRIVATE_DOMAINS)
 
 
 def are_for_one_network(addresses: Iterable[str]) -> bool:
-    """Whether these members' addresses are all private, and not just those of a trial on one machine."""
-    each = [meeting_point_of(address) or address for several in addresses for address in several.split(",") if address]
-    return all(map(is_private, each)) and not all(map(is_loopback, each))
+    """Whether these members are all behind routers without a way in, and not just a trial on one machine.
+
+    A global IPv6 address beside a private one is no way in: home routers block connections to it (RFC 6092).
+    """
+    members = [several.split(",") for several in addresses if several]
+    is_trial = all(is_loopback(meeting_point_of(address) or address) for own in members for address in own)
+    return not is_trial and all(
+        any(map(is_private, own)) and all(is_private(address) or address.startswith("[") for address in own)
+        for own in members
+    )
+
+
+def unless_ipv6(addresses: Iterable[str]) -> str:
+    """The exception to a statement that these members can be reached in one network only; "" if there is none."""
+    has_global = not all(map(is_private, filter(None, ",".join(addresses).split(","))))
+    return " (unless the router lets IPv6 connections in, which home routers rarely do)" * has_global
 
 
 def _host_of(address: str) -> str:
     return address.rpartition(":")[0].strip("[]").partition("%")[0].lower()
-
-
-def _ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """The host of HOST:PORT; None where it is a name."""
-    try:
-        ip = ipaddress.ip_address(_host_of(address))
-    except ValueError:
-        return None
-    return getattr(ip, "ipv4_mapped", None) or ip
 
 
 def typed_endpoint(text: str) -> str:

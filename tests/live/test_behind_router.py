@@ -46,10 +46,14 @@ class World:
     def set_mapped_address(self, address: str) -> None:
         self.mapped = address
 
+    def derived_secret(self, purpose: bytes) -> bytes:
+        return b"from the node's key"
+
     def meeting_problem(self, timeout_s: float) -> str:
         return self.problem
 
-    def mapping(self, port: int, on_change: Callable[[str], None]) -> World:
+    def mapping(self, port: int, on_change: Callable[[str], None], secret: bytes) -> World:
+        self.on_change, self.secret = on_change, secret
         self.open_ports.append(port)
         return self
 
@@ -71,6 +75,7 @@ class World:
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     made = World()
     monkeypatch.setattr(behind_router, "PortMapping", made.mapping)
+    monkeypatch.setattr("gossip.net.address_notes.hidden_by_vpn", list)
     return made
 
 
@@ -91,10 +96,29 @@ def test_a_refused_port_stops_only_a_founder_without_another_way_in(world: World
     world.refusal = "the router refused"
     with pytest.raises(NetworkError, match="the router refused"):
         world.start(open_port=True)
+    assert not world.open_ports
     world.start(open_port=True, meet=(POINT,))
     world.start(SEED, open_port=True)
-    assert world.said == ["goes on without an open port: the router refused"] * 2
-    assert not world.open_ports and not world.mapped
+    assert world.said == ["goes on without an open port, and keeps trying: the router refused"] * 2
+    assert not world.mapped
+
+
+def test_a_port_that_opens_later_is_advertised_and_announced(world: World) -> None:
+    world.refusal = "no route"
+    options = NodeOptions(listen="0", open_port=True)
+    with LiveNode(KeyPair.new(), options, machine_of(options, None, joins=True), None) as live:
+        live._router.open([], world.said.append, begins=False)
+        assert world.open_ports and world.secret == live.transport.derived_secret(b"port mapping")
+        for address, words in ((OUTSIDE, f"opened port {OUTSIDE}"), ("", "lost its port")):
+            world.on_change(address)
+            live.transport.poll(0)
+            assert live.transport.address.startswith(OUTSIDE) == bool(address) and world.said[-1].startswith(words)
+
+
+def test_a_joiner_that_does_not_listen_says_that_it_opens_no_port(world: World) -> None:
+    world.endpoint = ""
+    world.start(SEED, open_port=True)
+    assert "need a node that listens" in world.said[0]
 
 
 def test_no_port_is_opened_to_a_node_that_listens_on_loopback(world: World) -> None:

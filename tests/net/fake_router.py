@@ -13,11 +13,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from gossip.net.port_mapping.gateway import Gateway
 
 HOST = "127.0.0.1"
-SERVICE = "urn:schemas-upnp-org:service:WANIPConnection:1"
-DESCRIPTION = (
-    "<root><device><serviceList><service><serviceType>{}</serviceType><controlURL>{}</controlURL></service>"
-    "</serviceList></device></root>"
+SERVICE = (
+    "<service><serviceType>urn:schemas-upnp-org:service:WAN{}Connection:1</serviceType>"
+    "<controlURL>{}</controlURL></service>"
 )
+DESCRIPTION = "<root><device><friendlyName>A & B</friendlyName><serviceList>{}</serviceList></device></root>"
 
 
 class FakeRouter:
@@ -29,7 +29,8 @@ class FakeRouter:
         self.table: dict[int, tuple[str, int, str, int]] = {}
         self.grants = 0
         self.refuses = False
-        self.is_permanent_only = False
+        self.timed_lease_error = 0
+        self.idle_answer: dict[str, object] = {}  # if set, an idle service is listed first, and always answers this
         self.renews_in_place = True
         self.alter: Callable[[bytes], bytes] = lambda answer: answer  # applied to each datagram that it sends
         self.answers_from: socket.socket | None = None
@@ -97,6 +98,8 @@ class FakeRouter:
         port = int(given.get("NewExternalPort", 0))
         if action == "GetExternalIPAddress":
             return {"NewExternalIPAddress": self.outside}
+        if action == "GetStatusInfo":
+            return {"NewConnectionStatus": "Connected"}
         if action == "AddPortMapping":
             return self._add(port, given)
         if port not in self.table:
@@ -110,9 +113,9 @@ class FakeRouter:
     def _add(self, port: int, given: dict[str, str]) -> dict[str, object]:
         lifetime_s = int(given["NewLeaseDuration"])
         if self.refuses:
-            return {"errorCode": 606}
-        if self.is_permanent_only and lifetime_s:
-            return {"errorCode": 725}
+            return {"errorCode": 606, "errorDescription": "Not authorized"}
+        if self.timed_lease_error and lifetime_s:
+            return {"errorCode": self.timed_lease_error}
         if port in self.table and not self.renews_in_place:
             return {"errorCode": 718}
         inside = (given["NewInternalClient"], int(given["NewInternalPort"]))
@@ -123,7 +126,9 @@ class FakeRouter:
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self._send(200, DESCRIPTION.format(SERVICE, self.server.router.control_url))
+        router = self.server.router
+        idle = SERVICE.format("IP", "/idle") if router.idle_answer else ""
+        self._send(200, DESCRIPTION.format(idle + SERVICE.format("PPP" if idle else "IP", router.control_url)))
 
     def do_POST(self) -> None:
         router = self.server.router
@@ -131,7 +136,8 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         if "UPnP" in router.protocols:
             action = self.headers["SOAPAction"].strip('"').partition("#")[2]
-            fields = router.soap(action, dict(re.findall(r"<(New\w+)>([^<]*)<", body)))
+            given = dict(re.findall(r"<(New\w+)>([^<]*)<", body))
+            fields = router.idle_answer if self.path == "/idle" else router.soap(action, given)
             text = "".join(f"<{name}>{value}</{name}>" for name, value in fields.items())
             self._send(500 if "errorCode" in fields else 200, f"<Envelope><Body>{text}</Body></Envelope>")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import time
 
@@ -184,3 +185,33 @@ connect(other, node)
 def test_a_machine_that_changes_its_network_tells_its_new_address() -> None:
     """As a laptop does that is carried home. Others would dial the old address for as long as the run lasts."""
     play_in_own_network("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", MOVES)
+
+
+def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
+    """Its kernel still accepts connections."""
+    now_s = [0.0]
+    node = ZmqTransport(KeyPair.new(), Ledger(), clock=lambda: now_s[0])
+    with contextlib.closing(node), socket.create_server(("127.0.0.1", 0)) as suspended:
+        node.become_member(SWARM_KEY, SPEC)
+        node.dial(KeyPair.new().public, f"127.0.0.1:{suspended.getsockname()[1]}")
+        with suspended.accept()[0] as connection:
+            connection.recv(1)
+            now_s[0] = dialing.DIAL_TIMEOUT_S
+            while not (refused := [event for event in node.poll(0.1) if isinstance(event, LinkRefused)]):
+                pass
+    assert "suspended" in refused[0].reason and "key" not in refused[0].reason
+
+
+OFFLINE = """
+from loopback import LoopbackNode, poll_until
+from gossip.protocol.interface.routes import through
+
+node = LoopbackNode()
+node.dial(b"k" * 32, through("192.0.2.7:7701"))
+poll_until(lambda: node.said, node)
+assert node.said[0].code == "NO_NETWORK" and "this machine" in node.said[0].reason, node.said
+"""
+
+
+def test_a_machine_that_is_offline_does_not_blame_the_meeting_point() -> None:
+    play_in_own_network("ip link set lo up", OFFLINE)

@@ -187,3 +187,14 @@ def test_sessions_are_limited_and_idle_ones_make_room(
     poll_until(lambda: len(a.said) == 2, a)
     assert [event.code for event in a.said] == ["CANNOT_DIAL", calls.POINT_FAILED]
     call(a, b)
+
+
+def test_a_failed_handshake_is_not_blamed_on_the_missing_relay(
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The direct connection is made, but to a node with another key."""
+    other = make_node()
+    monkeypatch.setattr(calls, "_punch", lambda told: told.is_caller and calls.Way(Route.DIALED, other.address))
+    with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
+        b = waiting(make_node, point)
+        assert refusal_of(make_node(), b.key, b.address, b, other).code == "NO_HANDSHAKE"

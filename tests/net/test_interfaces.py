@@ -3,8 +3,18 @@
 from __future__ import annotations
 
 import ipaddress
+from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
+from loopback import play_in_own_network
+
+from gossip.commands import meet
+from gossip.errors import NetworkError
+from gossip.net import interfaces, virtual_networks
+from gossip.net.address_notes import ticket_note
 from gossip.net.interfaces import best_first, reachable_hosts
+from gossip.net.port_mapping.gateway import default_gateway
 
 
 def test_global_addresses_come_first_and_one_of_a_kind_is_enough() -> None:
@@ -23,3 +33,90 @@ def test_what_is_listened_at_is_what_is_said() -> None:
     for host in reachable_hosts("[::]"):
         assert not ipaddress.ip_address(host.strip("[]")).is_unspecified
     assert all(":" not in host for host in reachable_hosts("0.0.0.0"))
+
+
+HOME = (
+    "test -w /dev/net/tun && ip link add eth0 type veth peer name far && ip link set far up && ip link set eth0 up && "
+    "echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad && echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr && "
+    "ip addr add 192.168.1.10/24 dev eth0 && ip addr add 3000::10/64 dev eth0 mngtmpaddr nodad && "
+    "ip route add default via 192.168.1.1 && ip route add default via 3000::1"
+)
+ON_A_VPN = """
+import fcntl, os, socket, struct, subprocess, time
+from gossip.net import interfaces, virtual_networks
+from gossip.net.address_notes import vpn_note
+from gossip.net.port_mapping.gateway import WrongRouterError, default_gateway
+
+def ip(*commands):
+    subprocess.run(["ip", "-batch", "-"], input="\\n".join(commands), text=True, check=True)
+
+virtual_networks._wsl_mode = lambda: "mirrored"
+tunnel = os.open("/dev/net/tun", os.O_RDWR)
+fcntl.ioctl(tunnel, 0x400454CA, struct.pack("16sH22x", b"sweden", 1))  # TUNSETIFF, IFF_TUN
+ip("link set sweden up", "addr add 10.8.0.2/24 dev sweden")
+while len(interfaces._addresses()) < 4 or interfaces.source_address(socket.AF_INET6, "3000::1") == "3000::10":
+    time.sleep(0.01)  # until the temporary address is in use
+
+openvpn = ["route {} 0.0.0.0/1 via 10.8.0.1", "route {} 128.0.0.0/1 via 10.8.0.1"]
+wireguard = ["route {} default dev sweden table 7", "rule {} table 7", "rule {} table main suppress_prefixlength 0"]
+for routes in (openvpn, wireguard):
+    assert interfaces.reachable_hosts("[::]") == ["[3000::10]", "192.168.1.10", "10.8.0.2"]
+    assert default_gateway().host == "192.168.1.1" and not vpn_note("tcp://[::]:7700")
+    ip(*(route.format("add") for route in routes))
+    assert interfaces.reachable_hosts("[::]") == ["10.8.0.2", "192.168.1.10"]
+    assert "VPN (sweden)" in vpn_note("tcp://[::]:7700")
+    try:
+        raise AssertionError(default_gateway())
+    except WrongRouterError:
+        ip(*(route.format("del") for route in routes))
+"""
+
+
+def test_the_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
+    """A tunnel that does not carry the internet's traffic changes nothing."""
+    play_in_own_network(HOME, ON_A_VPN)
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "is_vpn"),
+    [
+        ("utun3", "11.0.0.2", True),
+        ("ppp0", "10.8.0.2", True),
+        ("ppp0", "11.0.0.2", False),
+        ("clat", "192.0.0.1", False),
+    ],
+)
+def test_a_providers_link_is_no_vpn(monkeypatch: pytest.MonkeyPatch, name: str, address: str, is_vpn: bool) -> None:
+    found = [(name, ipaddress.ip_address(address)), ("eth0", ipaddress.ip_address("3000::10"))]
+    monkeypatch.setattr(interfaces, "_addresses", lambda: found)
+    monkeypatch.setattr(interfaces, "outgoing_address", lambda: address)
+    monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(flags="up,pointopoint")})
+    assert bool(interfaces.hidden_by_vpn()) == is_vpn
+
+
+def test_a_ticket_with_a_homes_ipv6_address_gets_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.net.address_notes.virtual_network", str)
+    assert "local network only (unless the router lets IPv6" in ticket_note(["[3000::10]:7700,192.168.1.10:7700"])
+    assert "local network only; " in ticket_note(["[fd00::10]:7700,192.168.1.10:7700"])
+
+
+def test_the_nat_of_wsl_is_named_and_not_taken_for_the_router(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", ())
+    monkeypatch.setattr("platform.release", lambda: "6.6.36.3-microsoft-standard-WSL2")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert "networkingMode=mirrored" in ticket_note(["172.20.1.2:7700"])
+    with pytest.raises(NetworkError, match="WSL"):
+        default_gateway()
+    monkeypatch.setattr("subprocess.check_output", lambda *_, **__: "mirrored\n")
+    assert "WSL" not in ticket_note(["192.168.1.10:7700"])
+
+
+@pytest.mark.parametrize(("address", "warns"), [("10.0.2.100", True), ("192.168.65.3", True), ("172.31.0.5", False)])
+def test_a_meeting_point_warns_of_dockers_own_host_network(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, warns: bool
+) -> None:
+    """A cloud machine has a private address too, and can be reached."""
+    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", (tmp_path,))
+    monkeypatch.setattr(virtual_networks, "outgoing_address", lambda: address)
+    with meet.meeting_point(0, "127.0.0.1", None, None) as point:
+        assert ("Docker Desktop" in meet.introduction(point)) == warns

@@ -203,11 +203,12 @@ def test_an_experiment_with_a_backbone_takes_the_swarms_features(
                 enter(make_node(is_member=False), ours, ticket, within_s=20.0)
 
 
-def failure_of(addresses: str, newcomer: LoopbackNode, code: str = "UNREACHABLE") -> tuple[str, list[str]]:
+def failure_of(addresses: str, newcomer: LoopbackNode, *codes: str) -> tuple[str, list[str]]:
     """The error of a join without any time, where nothing answers, and the addresses dialed. Nothing is sent."""
     dialed = []
 
     def dial(peer: bytes, address: str, connect_s: float) -> None:
+        code = codes[len(dialed) % len(codes)] if codes else "UNREACHABLE"
         dialed.append(address)
         newcomer.put_back([LinkRefused(peer, address, code, "nothing answers")])
 
@@ -234,5 +235,15 @@ def test_a_meeting_point_that_fails_is_named_first_and_no_member_is_said_to_have
 def test_a_ticket_with_private_addresses_only_is_explained(make_node: MakeNode) -> None:
     """A new ticket helps only once its node has a way in."""
     error, _ = failure_of("192.168.1.10:7700,[fd00::10]:7700", make_node(is_member=False))
-    assert all(words in error for words in ("only private addresses", "--open-port", "--meet", "forward a fixed port"))
+    assert all(words in error for words in ("one network only", "--open-port", "--meet", "forward a fixed port"))
     assert error.count("new ticket") == 1 and error.endswith("then use its new ticket")
+
+
+@pytest.mark.parametrize(
+    ("codes", "advice"), [(["NO_NETWORK"], "this machine's connection"), (["POINT_FAILED", "UNREACHABLE"], "have left")]
+)
+def test_a_meeting_point_is_not_blamed_for_others(make_node: MakeNode, codes: list[str], advice: str) -> None:
+    """We are offline, or a second point knows that the member is gone."""
+    addresses = f"{through('a.example:7701')},{through('b.example:7701')}"
+    error, _ = failure_of(addresses, make_node(is_member=False), *codes)
+    assert advice in error and "whoever runs" not in error

@@ -38,17 +38,16 @@ class Home:
 
     def speaks(self, *protocols: str) -> None:
         """The router answers these, and their clients wait for it on a busy machine too. The others give up soon."""
-        if "UPnP" in protocols and sys.version_info >= (3, 14):
-            pytest.importorskip("miniupnpc")  # see requirements.txt
         self.router.protocols = set(protocols)
         for name in map(CLIENTS.get, protocols):
             client = getattr(mapping, name)
             self._monkeypatch.setattr(mapping, name, lambda at, port, _, *more, c=client: c(at, port, BUSY_S, *more))
 
-    def open(self, **timing: float) -> str:
+    def open(self, secret: bytes = b"", **timing: float) -> str:
         self.mapping = PortMapping(
             7700,
             self.changes.put,
+            secret=secret,
             find_gateway=lambda: self.router.gateway,
             timing=dataclasses.replace(QUICK, **timing),
         )
@@ -112,6 +111,7 @@ def test_double_nat_is_named_and_leaves_no_mapping(home: Home, protocol: str, ou
     home.router.outside = outside
     with pytest.raises(NetworkError, match=r"\(double NAT\); .*--meet.* by hand on every router"):
         home.open()
+    home.mapping.close()
     assert not home.router.table
 
 
@@ -158,11 +158,11 @@ def test_a_machine_that_moves_asks_its_new_router(home: Home) -> None:
 
 
 @pytest.mark.parametrize("renews_in_place", [True, False])
-@pytest.mark.parametrize("is_permanent_only", [True, False])
-def test_older_upnp_routers_keep_the_same_port(home: Home, is_permanent_only: bool, renews_in_place: bool) -> None:
+@pytest.mark.parametrize("timed_lease_error", [0, 725, 402, 501])
+def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: int, renews_in_place: bool) -> None:
     """What an earlier run left behind is taken over, so that permanent mappings do not pile up."""
     home.speaks("UPnP")
-    home.router.is_permanent_only, home.router.renews_in_place = is_permanent_only, renews_in_place
+    home.router.timed_lease_error, home.router.renews_in_place = timed_lease_error, renews_in_place
     home.router.table[7700] = (HOST, 7700, "gossip", 0)
     assert home.open() == "11.0.0.2:7700"
     home.wait_for_renewal()
@@ -190,15 +190,50 @@ def test_a_silent_router_gets_one_sentence_with_the_ways_out(home: Home) -> None
 def test_each_refusal_is_named(home: Home) -> None:
     home.speaks(*CLIENTS)
     home.router.refuses = True
-    with pytest.raises(NetworkError, match="PCP: not authorized, NAT-PMP: not authorized, UPnP: Action not authorized"):
+    with pytest.raises(NetworkError, match=r"PCP: not authorized.*, NAT-PMP: not authorized, UPnP: error 606 Not auth"):
         home.open()
 
 
-def test_without_miniupnpc_the_error_says_what_to_install(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "idle_answer",
+    [
+        {"NewConnectionStatus": "Disconnected", "NewExternalIPAddress": "0.0.0.0"},
+        {"NewConnectionStatus": "Disconnected", "NewExternalIPAddress": "11.0.0.99"},
+        {"NewConnectionStatus": "Connected", "NewExternalIPAddress": "10.0.0.2"},  # as for television
+        {"errorCode": 501},
+    ],
+)
+def test_the_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[str, object]) -> None:
     home.speaks("UPnP")
-    monkeypatch.setitem(sys.modules, "miniupnpc", None)
-    with pytest.raises(NetworkError, match="pip install miniupnpc"):
+    home.router.idle_answer = idle_answer
+    assert home.open() == "11.0.0.2:7700" and list(home.router.table) == [7700]
+
+
+@each_protocol
+def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
+    """After a power cut, the computer is up first."""
+    home.speaks(protocol)
+    home.router.outside = "0.0.0.0"
+    with pytest.raises(NetworkError):
         home.open()
+    home.router.outside = "11.0.0.2"
+    assert home.next_change() == "11.0.0.2:7700"
+    home.mapping.close()
+    assert not home.router.table
+
+
+def test_a_port_that_is_granted_late_is_reported(home: Home) -> None:
+    home.speaks("UPnP")
+    home.router.may_answer_http.clear()
+    with pytest.raises(NetworkError):
+        home.open(open_s=0.0)
+    home.router.may_answer_http.set()
+    assert home.next_change() == "11.0.0.2:7700"
+
+
+def test_a_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
+    home.speaks("PCP")
+    assert [home.open(secret=b"s" * 32) for _ in range(2)] == ["11.0.0.2:7700"] * 2
 
 
 def test_a_stalling_router_holds_up_neither_open_nor_close(home: Home) -> None:
@@ -282,10 +317,10 @@ def test_the_gateway_is_read_from_the_route_command_of_macos() -> None:
     assert found == ["192.168.1.1", ""]
 
 
-def test_nothing_is_sent_or_loaded_before_open() -> None:
+def test_nothing_is_sent_before_open() -> None:
     code = (
         "import sys; seen = []; sys.addaudithook(lambda event, _: seen.append(event))\n"
         "from gossip.net.port_mapping import PortMapping; PortMapping(7700, print).close()\n"
-        "print([event for event in seen if event.startswith('socket.')], 'miniupnpc' in sys.modules)"
+        "print([event for event in seen if event.startswith('socket.')])"
     )
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[] False\n"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[]\n"

@@ -148,3 +148,11 @@ def test_only_the_listening_address_is_tested_and_only_a_dial_proves_it(route: R
         assert links.reachability.on_tick(now) == [ev.Send(A, msg.DialBackRequest("home:7700"))]
         notes = links.reachability.on_message(A, msg.DialBack("home:7700", "UNREACHABLE"), now)
     assert links._membership.address == POINT and [note.fields["advice"] for note in notes] == [""]  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize(("seen", "can_punch"), [("192.0.2.1:5", False), ("10.0.0.2:5", False), ("100.99.0.1:5", True)])
+def test_a_member_in_tailscale_is_introduced_only_to_others_there(seen: str, can_punch: bool) -> None:
+    links = node("198.51.100.7:7700")
+    link(links, A, seen)
+    link(links, B, "100.64.0.2:6")
+    assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == 1 + can_punch

@@ -10,7 +10,10 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.net.port_mapping.interface import MappingError
+from gossip.net.interfaces import outgoing_address, vpn_interface
+from gossip.net.port_mapping.interface import MappingError, WrongRouterError
+from gossip.net.tcp import source_address
+from gossip.net.virtual_networks import virtual_network
 
 _UP_WITH_GATEWAY = 0x3  # RTF_UP | RTF_GATEWAY
 
@@ -25,7 +28,9 @@ class Gateway(NamedTuple):
 
 
 def default_gateway() -> Gateway:
-    """Raises MappingError if there is none, or if the routing table cannot be read."""
+    """Raises MappingError if there is none that may be asked, or if the routing table cannot be read."""
+    if obstacle := virtual_network():
+        raise WrongRouterError(obstacle)
     try:
         if sys.platform == "linux":
             host = gateway_in_linux_table(Path("/proc/net/route").read_text())
@@ -34,8 +39,10 @@ def default_gateway() -> Gateway:
             host = gateway_in_bsd_route(subprocess.run(command, capture_output=True, text=True, timeout=2).stdout)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise MappingError(f"this machine's routing table cannot be read ({error})") from error
+    if (vpn := vpn_interface()) and not (host and source_address(socket.AF_INET, host) == outgoing_address()):
+        raise WrongRouterError(f"this machine uses a VPN ({vpn}), and a port at the router would reveal its address")
     if not host:
-        raise MappingError("this machine has no IPv4 route through a router (it is offline, on a VPN, or IPv6 only)")
+        raise MappingError("this machine has no IPv4 route through a router (it is offline, or IPv6 only)")
     return Gateway(host)
 
 

@@ -40,6 +40,10 @@ class NoAnswerError(MappingError):
     """The router does not speak this protocol, or did not answer in time."""
 
 
+class WrongRouterError(MappingError):
+    """The gateway must not be asked, since a VPN bypasses it, or since it is part of this computer."""
+
+
 class NoPublicAddressError(MappingError):
     """The router's outside address cannot be reached from the internet, so that no protocol can help."""
 

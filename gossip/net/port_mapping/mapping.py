@@ -11,7 +11,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError, wait
 from dataclasses import dataclass
 
 from gossip.errors import NetworkError
@@ -22,6 +22,7 @@ from gossip.net.port_mapping.interface import (
     MappingError,
     NoAnswerError,
     NoPublicAddressError,
+    WrongRouterError,
     require_public,
 )
 from gossip.net.port_mapping.nat_pmp import NatPmpClient
@@ -45,7 +46,9 @@ class PortMapping:
     """Has the router forward a TCP port from its public IPv4 address to `port` of this machine.
 
     `on_change` is called on the mapping's thread: with the new IP:PORT, or with "" when the mapping is lost.
-    A lost mapping is asked for again until `close`. `protocol` is "PCP", "NAT-PMP" or "UPnP" once `open` has returned.
+    The router is asked again until `close`, also if `open` has failed. `protocol` is "PCP", "NAT-PMP" or "UPnP" once a
+    port is mapped. secret: 12 bytes or more that a restart keeps, for PCP's nonce. A router refuses any other nonce
+    while the lease lasts (RFC 6887, 11.3).
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class PortMapping:
         port: int,
         on_change: Callable[[str], None],
         *,
+        secret: bytes = b"",
         find_gateway: Callable[[], Gateway] = default_gateway,
         timing: Timing | None = None,
     ) -> None:
@@ -63,7 +67,7 @@ class PortMapping:
         self._on_change = on_change
         self._find_gateway = find_gateway
         self._timing = timing or Timing()
-        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._nonce = secret[:NONCE_BYTES] or secrets.token_bytes(NONCE_BYTES)
         self._held: tuple[Gateway, Client] | None = None
         self._first: Future[str] = Future()
         self._closed = threading.Event()
@@ -72,18 +76,20 @@ class PortMapping:
     def open(self) -> str:
         """Map the port, and return the outside IP:PORT. Call it once. Blocks for `Timing.open_s` at most.
 
-        Raises NetworkError with the cause and the ways out. Nothing is renewed or left mapped then.
+        Raises NetworkError with the cause and the ways out.
         """
         self._thread.start()
+        wait([self._first], self._timing.open_s)
         try:
-            return self._first.result(self._timing.open_s)
-        except (MappingError, TimeoutError) as error:
-            self._closed.set()
-            cause = str(error) or f"the router did not finish answering within {self._timing.open_s:g} s"
+            if self._first.cancel():
+                raise MappingError(f"the router did not finish answering within {self._timing.open_s:g} s")
+            return self._first.result()
+        except MappingError as error:
             where = "on every router on the way" if isinstance(error, NoPublicAddressError) else "on the router"
+            by_hand = f", or forward TCP port {self._port} by hand {where} and pass --advertise"
             raise NetworkError(
-                f"cannot open port {self._port}: {cause}; use a meeting point (--meet HOST:PORT), "
-                f"or forward TCP port {self._port} by hand {where} and pass --advertise"
+                f"cannot open port {self._port}: {error}; use a meeting point (--meet HOST:PORT)"
+                + ("" if isinstance(error, WrongRouterError) else by_hand)
             ) from error
 
     def close(self) -> None:
@@ -93,36 +99,31 @@ class PortMapping:
             self._thread.join(self._timing.close_s)
 
     def _run(self) -> None:
-        try:
-            lease = self._map()
-        except Exception as error:  # open() raises it
-            self._first.set_exception(error)
-        else:
-            self._first.set_result(lease.address)
-            self._renew_until_closed(lease)
-        finally:
-            if self._held:
-                _remove(self._held[1])
+        """Renew when half of the remaining time has passed. A mapping counts as lost once that time has run out.
 
-    def _renew_until_closed(self, lease: Lease) -> None:
-        """Renew when half of the remaining time has passed. A mapping counts as lost once that time has run out."""
-        timing, reported = self._timing, lease.address
-        expires_at = time.monotonic() + min(lease.lifetime_s, timing.lease_s)
-        while True:
-            wait_s = (expires_at - time.monotonic()) / 2 if reported else timing.renewal_s_max
-            if self._closed.wait(min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)):
-                return
+        Without a mapping the waits double: after a reboot the network is usually there within seconds.
+        """
+        timing, reported, expires_at, wait_s = self._timing, "", 0.0, 0.0
+        while not self._closed.wait(wait_s):
             try:
                 lease = self._map()
-            except NoPublicAddressError:
-                address = ""
-            except MappingError:
-                address = reported if time.monotonic() < expires_at else ""
+            except Exception as error:  # `open` raises the first one, whatever it is
+                is_lost = isinstance(error, NoPublicAddressError | WrongRouterError) or time.monotonic() >= expires_at
+                address = "" if is_lost else reported
+                with contextlib.suppress(InvalidStateError):
+                    self._first.set_exception(error)
             else:
                 address, expires_at = lease.address, time.monotonic() + min(lease.lifetime_s, timing.lease_s)
+                with contextlib.suppress(InvalidStateError):  # `open` has ended
+                    self._first.set_result(address)
+                    reported = address
             if address != reported and not self._closed.is_set():
                 reported = address
                 self._on_change(address)
+            wait_s = (expires_at - time.monotonic()) / 2 if address else 2 * wait_s
+            wait_s = min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)
+        if self._held:
+            _remove(self._held[1])
 
     def _map(self) -> Lease:
         """A lease from the first protocol that grants one. Raises MappingError."""

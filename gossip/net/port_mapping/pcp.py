@@ -19,7 +19,7 @@ _REQUEST_HEADER = struct.Struct("!BB2xI16s")  # version, opcode, lifetime, clien
 _RESPONSE_HEADER = struct.Struct("!BBxBI16x")  # version, opcode, result, lifetime (section 7.2)
 _MAPPING = struct.Struct("!12sB3xHH16s")  # nonce, protocol, inside port, outside port and address (section 11.1)
 _RESULTS = {  # section 7.4
-    2: "not authorized",
+    2: "not authorized or still leased to an earlier node",
     7: "network failure",
     8: "no resources",
     10: "quota exceeded",

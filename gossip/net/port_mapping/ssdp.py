@@ -1,7 +1,4 @@
-"""Finds the address of the router's UPnP description, by an SSDP search (UPnP Device Architecture 1.1, section 1.3).
-
-miniupnpc's own search is not used: it fetches whatever address any device on the network names.
-"""
+"""Finds the router's UPnP description, by an SSDP search (UPnP Device Architecture 1.1, section 1.3)."""
 
 from __future__ import annotations
 

@@ -1,22 +1,22 @@
-"""A client of UPnP's Internet Gateway Device, for one TCP port. miniupnpc makes the HTTP requests."""
+"""A client of UPnP's Internet Gateway Device, for one TCP port."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+import socket
 from ipaddress import IPv4Address
-from typing import Any
 
 from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import Lease, MappingError, NoAnswerError, NoPublicAddressError, require_public
-from gossip.net.port_mapping.ssdp import find_description, is_on
+from gossip.net.port_mapping.interface import Lease, MappingError, NoPublicAddressError, require_public
+from gossip.net.port_mapping.soap import RefusedError, Service, services
+from gossip.net.port_mapping.ssdp import find_description
+from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
 _OTHER_PORTS = 4  # tried where the wanted one is refused: with UPnP, the client chooses
-# miniupnpc reports errors as text alone.
-_ONLY_PERMANENT = "OnlyPermanentLeasesSupported"
-_CONFLICT = "ConflictInMappingEntry"
-_NOT_FROM_THE_ROUTER = "Miniupnpc"
+# Error codes. The standard refuses a timed lease with 725; some routers say "invalid arguments" or "action failed".
+_MAY_NEED_PERMANENT = ("725", "402", "501")
+_CONFLICT = "718"
 
 
 class UpnpClient:
@@ -28,25 +28,22 @@ class UpnpClient:
         self._gateway = gateway
         self._port = port
         self._timeout_s = timeout_s
-        self._device: Any = None
-        self._has_answered = False
+        self._services: list[Service] = []
+        self._service = Service("", "")  # the one in use
+        self._own_host = ""
         self._outside_port = 0  # 0 until one is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        if not self._has_answered:  # searching first also keeps miniupnpc from printing each failed connection
-            self._device = self._connect()
-        self._has_answered = False
-        host = self._outside_host()
-        self._has_answered = True
+        self._services = self._services or services(self._gateway, find_description(self._gateway, self._timeout_s))
+        self._service, host = _connected(self._services)
+        self._own_host = source_address(socket.AF_INET, self._gateway.host)
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
             try:
                 if self._is_taken(port):
                     continue
                 self._add(port, lifetime_s)
-            except NoAnswerError:
-                raise
-            except MappingError as error:
+            except RefusedError as error:
                 refusal = error
             else:
                 self._outside_port = port
@@ -55,53 +52,59 @@ class UpnpClient:
 
     def remove(self) -> None:
         if self._outside_port and not self._is_taken(self._outside_port):
-            _call(self._device.deleteportmapping, self._outside_port, "TCP")
+            self._call("DeletePortMapping", self._outside_port)
 
-    def _connect(self) -> Any:
-        url = find_description(self._gateway, self._timeout_s)
+    def _call(self, action: str, port: int, **more: object) -> dict[str, str]:
+        return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **more)
+
+    def _entry(self, port: int) -> dict[str, str]:
+        """What the router lists for an outside port; empty if it is free."""
         try:
-            import miniupnpc
-        except ImportError as error:
-            raise MappingError("UPnP: needs `pip install miniupnpc`") from error
-        device = miniupnpc.UPnP()
-        if not is_on(self._gateway, _call(device.selectigd, url) or ""):
-            raise MappingError("UPnP: the router refers to another machine")
-        return device
-
-    def _outside_host(self) -> IPv4Address:
-        try:
-            return require_public(IPv4Address(_call(self._device.externalipaddress)))
-        except ValueError:  # miniupnpd gives an empty text in place of a private address
-            raise NoPublicAddressError from None
-
-    def _entry(self, port: int) -> tuple | None:
-        """What the router lists for an outside port: inside host, inside port, description, and more."""
-        return _call(self._device.getspecificportmapping, port, "TCP")
+            entry = self._call("GetSpecificPortMappingEntry", port)
+        except RefusedError:
+            return {}
+        return entry if entry.get("NewInternalClient") else {}
 
     def _is_taken(self, port: int) -> bool:
         """Whether somebody else has mapped it. Some routers would let us overwrite or delete that mapping."""
         if not (entry := self._entry(port)):
             return False
-        is_by_gossip = port == self._outside_port or entry[2] == _DESCRIPTION
-        return entry[:2] != (self._device.lanaddr, self._port) or not is_by_gossip
+        is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
+        inside = entry["NewInternalClient"], entry.get("NewInternalPort")
+        return inside != (self._own_host, str(self._port)) or not is_by_gossip
 
-    def _add(self, port: int, lifetime_s: int) -> None:
-        mapping = (port, "TCP", self._device.lanaddr, self._port, _DESCRIPTION, "")
+    def _add(self, port: int, lifetime_s: int, *, may_replace: bool = True) -> None:
+        inside = {"NewInternalPort": self._port, "NewInternalClient": self._own_host, "NewEnabled": 1}
         try:
-            _call(self._device.addportmapping, *mapping, lifetime_s)
-        except MappingError as error:
-            if _ONLY_PERMANENT in str(error) and lifetime_s:
-                self._add(port, lifetime_s=0)
-            elif _CONFLICT in str(error) and self._entry(port) and not self._is_taken(port):
-                _call(self._device.deleteportmapping, port, "TCP")  # this router does not renew in place
-                _call(self._device.addportmapping, *mapping, lifetime_s)
+            self._call(
+                "AddPortMapping", port, **inside, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
+            )
+        except RefusedError as error:
+            if error.code in _MAY_NEED_PERMANENT and lifetime_s:
+                self._add(port, 0, may_replace=may_replace)
+            elif error.code == _CONFLICT and may_replace and self._entry(port) and not self._is_taken(port):
+                self._call("DeletePortMapping", port)  # this router does not renew in place
+                self._add(port, lifetime_s, may_replace=False)
             else:
                 raise
 
 
-def _call(method: Callable[..., Any], *arguments: object) -> Any:
+def _connected(offered: list[Service]) -> tuple[Service, IPv4Address]:
+    """The service that has a public address, and that address. DSL routers list idle ones too. Raises MappingError."""
+    failures: list[MappingError] = []
+    for service in sorted(offered, key=_is_idle) if len(offered) > 1 else offered:
+        try:
+            host = service.call("GetExternalIPAddress").get("NewExternalIPAddress", "")
+            return service, require_public(IPv4Address(host))
+        except ValueError:  # miniupnpd gives an empty text in place of a private address
+            failures.append(NoPublicAddressError())
+        except MappingError as error:
+            failures.append(error)
+    raise failures[0]
+
+
+def _is_idle(service: Service) -> bool:
     try:
-        return method(*arguments)
-    except Exception as error:  # miniupnpc raises no narrower class
-        kind = NoAnswerError if str(error).startswith(_NOT_FROM_THE_ROUTER) else MappingError
-        raise kind(f"UPnP: {error}") from error
+        return service.call("GetStatusInfo").get("NewConnectionStatus") not in ("Connected", "Up")
+    except MappingError:
+        return True

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from gossip.protocol.connections.targets import Ip, ip_of, is_forbidden, is_numeric, is_private, scope_of
+from gossip.protocol.connections.targets import Ip, Scope, ip_of, is_forbidden, is_numeric, is_private, scope_of
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import (
     NEIGHBOURS_MAX,
@@ -56,7 +56,7 @@ class _Neighbour:
 
     seen: str  # IP:PORT of its end of the link
     ip: Ip
-    scope: tuple[bool, bool, bool]
+    scope: Scope
     listens_there: bool  # we have dialed it, so `seen` is not the port from which it connects
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
     at_our_ip: tuple[bytes, ...] = ()

@@ -6,7 +6,13 @@ import ipaddress
 from functools import lru_cache
 
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
+Scope = tuple[bool, bool, str]
 _LANS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+# Not routed on the internet either, but no home's network: carrier-grade NAT and Tailscale (RFC 6598), 464XLAT
+# (RFC 7335), proxies' tunnels (RFC 2544), and the reserved and site-local ranges, which some sites use.
+_OTHER_PRIVATE = tuple(
+    map(ipaddress.ip_network, ("100.64.0.0/10", "192.0.0.0/24", "198.18.0.0/15", "240.0.0.0/4", "fec0::/10"))
+)
 _BROADCAST = ipaddress.ip_address("255.255.255.255")
 
 
@@ -47,16 +53,21 @@ def is_forbidden(address: str, own: str) -> bool:
     return is_local(address) and not any(map(is_local, own.split(",")))
 
 
-@lru_cache(maxsize=4_096)
 def is_private(address: str) -> bool:
-    """Is HOST:PORT valid only within one home or site (RFC 1918, RFC 4193)?"""
-    ip = ip_of(address)
-    return ip is not None and any(ip in lan for lan in _LANS)
+    """Is HOST:PORT valid only within one home, site, provider or VPN?"""
+    return bool(_private_range(address))
 
 
-def scope_of(address: str) -> tuple[bool, bool, bool]:
+def scope_of(address: str) -> Scope:
     """Equal for two numeric addresses that may reach each other: of one IP version, and local or private alike."""
-    return isinstance(ip_of(address), ipaddress.IPv6Address), is_local(address), is_private(address)
+    return isinstance(ip_of(address), ipaddress.IPv6Address), is_local(address), _private_range(address)
+
+
+@lru_cache(maxsize=4_096)
+def _private_range(address: str) -> str:
+    if (ip := ip_of(address)) is None:
+        return ""
+    return "LAN" if any(ip in lan for lan in _LANS) else next((str(each) for each in _OTHER_PRIVATE if ip in each), "")
 
 
 def _host(address: str) -> str:

@@ -1,0 +1,30 @@
+"""What a person should know about the addresses that a node on this machine tells others."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gossip.net.interfaces import hidden_by_vpn, vpn_interface
+from gossip.net.virtual_networks import virtual_network
+from gossip.spec.addresses import WAYS_IN, are_for_one_network, unless_ipv6
+
+
+def ticket_note(addresses: Sequence[str]) -> str:
+    """Who cannot join with a ticket that names these members, and the remedy; "" if anybody can."""
+    if not are_for_one_network(addresses):
+        return ""
+    if obstacle := virtual_network():
+        return f"{obstacle}; to let others join as it is, start the node with --meet HOST"
+    return (
+        f"the ticket works in the local network only{unless_ipv6(addresses)}; for others, start the node with {WAYS_IN}"
+    )
+
+
+def vpn_note(endpoint: str) -> str:
+    """Says that a node that listens at tcp://HOST:PORT withholds addresses; "" if it does not."""
+    if not endpoint.startswith(("tcp://[::]:", "tcp://0.0.0.0:", "tcp://[::ffff:0.0.0.0]:")) or not hidden_by_vpn():
+        return ""
+    return (
+        f"this machine uses a VPN ({vpn_interface()}), so its public addresses outside the VPN are not advertised; "
+        "--advertise overrides that"
+    )

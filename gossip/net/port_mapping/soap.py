@@ -1,0 +1,81 @@
+"""Lists a UPnP router's connection services, and calls their actions (UPnP Device Architecture 1.1, sections 2 and 3).
+
+Requests go to the gateway alone, without proxies or redirects. miniupnpc is not used: it chooses among several services
+only after its own search, which fetches whatever address any device on the network names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import html
+import http.client
+import re
+from typing import NamedTuple
+from urllib.parse import urljoin
+
+from gossip.net.port_mapping.gateway import Gateway
+from gossip.net.port_mapping.interface import MappingError, NoAnswerError
+from gossip.net.port_mapping.ssdp import is_on
+
+_TIMEOUT_S = 10.0  # for one connect or read
+_ANSWER_BYTES_MAX = 2**18  # a description has a few kB
+_CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
+_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # no XML parser, which one stray "&" would stop
+_ENVELOPE = (
+    '<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
+    's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>\r\n'
+)
+
+
+class RefusedError(MappingError):
+    """The router has answered an action with the error `code`."""
+
+    def __init__(self, code: str, description: str) -> None:
+        super().__init__(re.sub(r"[^ -~]", "", f"UPnP: error {code} {description}")[:80].strip())
+        self.code = code
+
+
+class Service(NamedTuple):
+    """One of the router's connections to the internet."""
+
+    kind: str
+    url: str
+
+    def call(self, action: str, **arguments: object) -> dict[str, str]:
+        """The answer's fields. Arguments are sent in the given order. Raises RefusedError, NoAnswerError."""
+        given = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
+        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{given}</u:{action}>')
+        headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{self.kind}#{action}"'}
+        return _fields(_request(self.url, body.encode(), headers))
+
+
+def services(gateway: Gateway, url: str) -> list[Service]:
+    """Those in the description at `url`; at least one. Raises MappingError."""
+    description = _request(url, None, {})
+    base, found = _fields(description).get("URLBase") or url, []
+    for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
+        with contextlib.suppress(KeyError, ValueError):
+            service = Service(fields["serviceType"], urljoin(base, fields["controlURL"]))
+            if _CONNECTION.fullmatch(service.kind) and is_on(gateway, service.url):
+                found.append(service)
+    if not found:
+        raise MappingError("UPnP: it has no service of its own that forwards ports")
+    return found
+
+
+def _request(url: str, body: bytes | None, headers: dict[str, str]) -> str:
+    host, _, path = url.removeprefix("http://").partition("/")
+    try:
+        with contextlib.closing(http.client.HTTPConnection(host, timeout=_TIMEOUT_S)) as connection:
+            connection.request("POST" if body else "GET", f"/{path}", body, headers | {"Connection": "close"})
+            with connection.getresponse() as response:
+                text = response.read(_ANSWER_BYTES_MAX).decode(errors="replace")
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise NoAnswerError(f"UPnP: {error}") from error
+    if "errorCode" in (fields := _fields(text)) or response.status != http.client.OK:
+        raise RefusedError(fields.get("errorCode", f"HTTP {response.status}"), fields.get("errorDescription", ""))
+    return text
+
+
+def _fields(xml: str) -> dict[str, str]:
+    return {name: html.unescape(text.strip()) for name, text in _ELEMENT.findall(xml)}

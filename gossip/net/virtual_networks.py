@@ -1,0 +1,36 @@
+"""Recognises WSL and Docker setups whose network looks like the computer's own, but lies behind a NAT inside it."""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+from pathlib import Path
+
+from gossip.net.interfaces import outgoing_address
+
+CONTAINER_MARKS = (Path("/.dockerenv"), Path("/run/.containerenv"))
+_CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")  # default addresses: of slirp4netns, and of Docker Desktop's machine
+
+
+def virtual_network() -> str:
+    """Why no other computer reaches this one, and the remedy, as part of a sentence; "" on an ordinary machine."""
+    if any(mark.exists() for mark in CONTAINER_MARKS):
+        if outgoing_address().startswith(_CONTAINER_HOSTS):
+            return (
+                "this container is in the private network of rootless Docker, Podman or Docker Desktop, which other "
+                "computers reach only through forwarded ports (run gossip outside it)"
+            )
+    elif "microsoft-standard" in platform.release() and _wsl_mode() == "nat":  # WSL 1 has the network of Windows
+        return (
+            "WSL is behind a NAT inside Windows, so not even the local network reaches it (set networkingMode=mirrored "
+            "under [wsl2] in .wslconfig, and allow the port in the Hyper-V firewall)"
+        )
+    return ""
+
+
+def _wsl_mode() -> str:
+    """Versions without wslinfo have NAT."""
+    try:
+        return subprocess.check_output(["wslinfo", "--networking-mode"], text=True, timeout=2).strip()
+    except (OSError, subprocess.SubprocessError):
+        return "nat"
