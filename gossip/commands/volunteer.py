@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
+
+from gossip.commands import options
 
 if TYPE_CHECKING:
     from gossip.apps.volunteer.settings import Settings
@@ -34,10 +36,12 @@ if TYPE_CHECKING:
     help='"normal": share the cores with other programs, on a machine that is always busy.  [default: lowest]',
 )
 @click.option("--listen", default="", help="Address on which others may connect.  [default: any free port]")
+@options.meet
+@options.open_port
 @click.option("--install", "is_installed", is_flag=True, help="Do this from now on whenever you are logged in.")
 @click.option("--remove", "is_removed", is_flag=True, help="Undo --install.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object whenever something changes.")
-def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool, **given: str | None) -> None:
+def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool, **given: Any) -> None:
     """Lend this machine to a run that needs help.
 
     ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
@@ -61,10 +65,10 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
         address = sys.stdin.read(8192).strip()
     if is_directory(address) and Path(address).is_dir():
         address = str(Path(address).absolute())  # a service begins in another folder
-    if not address and any(given.values()):
+    if not address and (any(given.values()) or given["open_port"] is False):
         raise click.UsageError("these options go with ADDRESS or a TICKET: gossip volunteer https://HOST/ ...")
     settings = (
-        Settings(address=address, **{name: value or "" for name, value in given.items()})
+        Settings(address=address, **{name: value for name, value in given.items() if value})
         if address
         else kept_settings(folder)
     )
@@ -108,7 +112,6 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         console.say(missing)
     if sys.platform != "linux" and settings.priority != "normal":
         console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")
-    options = ("--listen", settings.listen) if settings.listen else ()
     supervisor = Supervisor(
         settings.address,
         RunStore(folder / "runs"),
@@ -117,7 +120,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         console,
         share=limits.share,
         key=settings.key,
-        launch=Launch(options, has_lowest_priority=settings.priority != "normal"),
+        launch=Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal"),
     )
     try:
         with PidFile(folder):  # by which the board knows that our status line is current

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 
 from gossip.observe import Event, strict_json
 
@@ -41,6 +42,9 @@ class FollowedConsole:
 
     def on_ticket(self, ticket: str) -> None:
         self.on_event({"event": "ticket", "node": "", "ticket": ticket})
+
+    def on_notice(self, line: str) -> None:
+        self.on_event({"t": time.time(), "event": "notice", "node": "", "line": line})
 
     def on_warm_up(self, done: int, total: int, name: str) -> None:
         """Nothing: the launcher has compiled the kernels, and has shown the progress."""

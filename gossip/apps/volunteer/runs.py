@@ -112,6 +112,15 @@ class RunStore:
         if not RunFolder(self.path_of(run)).checkpoints.paths():
             shutil.rmtree(self.path_of(run), ignore_errors=True)
 
+    def forget_ways_in(self, run: OpenRun) -> None:
+        """A node keeps --meet, --open-port and --listen over a restart, but only the volunteer's present ones count."""
+        folder = RunFolder(self.path_of(run))
+        with contextlib.suppress(SpecError):  # the node says itself what is wrong with its folder
+            if self.has_joined(run) and (kept := folder.notes().get("node")):
+                listen = kept.get("listen", "")  # others know this port
+                listen = listen if listen.startswith("tcp://*:") else "tcp://*:0"
+                folder.note(node=kept | {"meet": [], "open_port": None, "listen": listen})
+
     def has_joined(self, run: OpenRun) -> bool:
         return (self.path_of(run) / "run.json").is_file()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from gossip.apps.volunteer.pause_policy import Limits
 from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
 from gossip.errors import SpecError
 from gossip.observe import strict_json, write_atomically
-from gossip.spec.addresses import ENDPOINT_EXPECTED, is_listenable
+from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, typed_endpoint
 from gossip.spec.units import SHARE_EXPECTED, share_of
 
 
@@ -23,7 +24,7 @@ def state_folder() -> Path:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The options as they were typed; "" for those that were not."""
+    """The options as they were typed; empty for those that were not."""
 
     address: str
     key: str = ""
@@ -33,6 +34,13 @@ class Settings:
     hours: str = ""
     listen: str = ""
     priority: str = ""
+    meet: Sequence[str] = ()
+    open_port: bool = False
+
+    def node_options(self) -> tuple[str, ...]:
+        """Those that `gossip node` gets."""
+        words = ["--listen", self.listen] * bool(self.listen) + ["--open-port"] * self.open_port
+        return (*words, *(word for point in self.meet for word in ("--meet", point)))
 
     def limits(self) -> Limits:
         """Raises SpecError, which names the option."""
@@ -49,6 +57,8 @@ class Settings:
             name = "--listen"
             if self.listen and not is_listenable(self.listen):
                 raise SpecError(f'{self.listen!r}: expected "none" or {ENDPOINT_EXPECTED}')
+            if typed_endpoint(self.listen) == NONE and (self.open_port or set(self.meet) - {NONE}):
+                raise SpecError("none: --meet and --open-port need a node that listens; leave one of them out")
             name = "--hours"
             hours = hours_of(self.hours) if self.hours else None
         except SpecError as error:

@@ -174,6 +174,7 @@ class Supervisor:
         if run is None:
             return
         self._store.keep(run, source_of(self._address))
+        self._store.forget_ways_in(run)
         self.node = NodeProcess(
             run,
             self._processes,
@@ -263,6 +264,10 @@ class Supervisor:
             self._store.show_title(self.node.run)
             if not is_as_published(self.node.run, self._store.path_of(self.node.run)):
                 self.node.leave(WRONG_EXPERIMENT)
+        elif event["event"] == "notice":
+            self._console.say(event["line"])
+        elif event["event"] == "meeting_point_lost":
+            self._console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
         elif is_full(self.node.queues_s):
             self._wait("the connection is saturated")
 

@@ -57,6 +57,7 @@ class Home:
         (("host.example",), "a directory on the web begins with https://"),
         (("https://host.example/", "--traffic", "5kB/day"), "joining alone can take more"),
         (("https://host.example/", "--listen", "here"), "--listen 'here': expected"),
+        (("https://host.example/", "--listen", "none", "--open-port"), "need a node that listens"),
         (("birds",), "this is not a ticket"),
         (("https://host.example/", "--cpu", "0%"), "--cpu '0%': expected a percentage"),
         (("https://host.example/", "--cpu", "half"), "--cpu 'half': expected a percentage"),
@@ -105,6 +106,16 @@ def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
     assert home.type("--remove").exit_code == 0
     assert not unit.exists() and not link.is_symlink() and not settings.exists()
     assert "nothing was installed" in home.type("--remove").output
+
+
+def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From the command line, and from the settings of the installed service."""
+    given = []
+    monkeypatch.setattr("gossip.apps.volunteer.supervisor.Supervisor.run", lambda it: given.append(it._launch.options))
+    words = (str(tmp_path), "--meet", "a.example,b.example:9", "--open-port")
+    for typed in (words, (*words, "--install"), ()):
+        assert Home(tmp_path).type(*typed).exit_code == 0
+    assert given == [("--open-port", "--meet", "a.example:7701", "--meet", "b.example:9")] * 2
 
 
 def test_a_folder_is_found_from_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -94,6 +94,20 @@ def test_a_node_that_fails_after_joining_is_not_restarted_without_end(tmp_path: 
     assert len(scenario.said) == 2
 
 
+def test_options_that_the_volunteer_has_dropped_are_not_kept_by_its_node(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path)
+    RunFolder(scenario.run).note(node={"meet": ["a.example:7701"], "open_port": True, "listen": "tcp://*:4567"})
+    scenario.play(then="exec cat", until=lambda supervisor: supervisor.node)
+    assert RunFolder(scenario.run).notes()["node"] == {"meet": [], "open_port": None, "listen": "tcp://*:4567"}
+
+
+def test_the_volunteer_hears_of_the_router_and_of_meeting_points(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path)
+    lost = {"event": "meeting_point_lost", "point": "a:1", "why": "no answer"}
+    scenario.play({"event": "notice", "line": "opened port"}, lost, then="exec cat", until=lambda _: scenario.said[1:])
+    assert scenario.said[:2] == ["opened port", "the meeting point a:1 cannot be reached: no answer"]
+
+
 def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
     """Its members may well go on."""
     scenario = Scenario(tmp_path)
