@@ -43,7 +43,7 @@ from PIL import Image
 
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
-from gossip.data.sources.trees import is_picture, open_tree
+from gossip.data.sources.trees import open_tree
 from gossip.util.limits import available_cores
 
 PARTS = ("prepare", "arrival", "swarm", "memory")
@@ -131,7 +131,7 @@ def timed_prepare(parser: argparse.ArgumentParser) -> dict[str, Any]:
     if not folder.is_dir():
         parser.error("GOSSIP_DATA names no folder with caltech101-subset in it")
     tree = open_tree(folder)
-    pictures = [tree.read(name) for name in tree.names if is_picture(name)]
+    pictures = [tree.read(name) for name in tree.pictures]
     pairs = [(bare(pictures), ours(folder)) for _ in range(ROUNDS)]
     return {
         "pictures": len(pictures),

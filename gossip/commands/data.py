@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 if TYPE_CHECKING:
+    from gossip.data.sources.account import Account
     from gossip.data.sources.preparing import ImageOptions, Report
     from gossip.models.portable import PortableModel
     from gossip.spec import Experiment
@@ -39,7 +40,13 @@ backbone = click.option(
     ),
 )
 label = click.option(
-    "--label", default="", metavar="COLUMN", help="Column of the table that holds the classes.  [default: detected]"
+    "--label",
+    default="",
+    metavar="COLUMN",
+    help=(
+        "Column of the table that holds the classes. For pictures also a level of folders (folder:2), or filename.  "
+        "[default: detected]"
+    ),
 )
 as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 
@@ -103,7 +110,7 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
         click.echo(f"{what}; {width:,} features of each photo, by {recipe.backbone}")
     else:
         click.echo(f"{what}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
-    for line in found.odd:
+    for line in _account(found).lines(found.odd):
         click.echo(f"  {line}")
     picture = ""
     if not (found.is_table or recipe.backbone):
@@ -124,7 +131,7 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
             click.echo(f"  {printable(legend)}")
     if as_json:
         result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": found.odd, "picture": picture}
-        click.echo(strict_json(result))
+        click.echo(strict_json(result | _account(found).as_json()))
 
 
 @data.command()
@@ -189,12 +196,14 @@ def prepare(
 
     found = prepared(source, label, ImageOptions(size, grey, fit, held_out, seed), out)
     recipe = found.recipe
-    for line in found.odd:
+    for line in _account(found).lines(found.odd):
         click.echo(line)
-    click.echo(f"{recipe.train_samples:,} images to train on and {recipe.test_samples:,} held out, in {out}")
+    what = "rows" if found.is_table else "images"
+    click.echo(f"{recipe.train_samples:,} {what} to train on and {recipe.test_samples:,} held out, in {out}")
     click.echo(f"train on them with\n  gossip train {shlex.quote(str(out))}")
     if as_json:
         told = {"out": str(out), "train_samples": recipe.train_samples, "test_samples": recipe.test_samples}
+        told |= _account(found).as_json()
         click.echo(
             strict_json(told | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": found.odd})
         )
@@ -231,9 +240,15 @@ def prepared(
     backbone: as the option has it.
     """
     from gossip.data.sources.preparing import ImageOptions
+    from gossip.errors import DataError
     from gossip.spec.own_data import is_prepared, open_prepared, preparation_of
 
     if is_prepared(source):
+        if out or label not in ("", open_prepared(source).label):
+            raise DataError(
+                f"{source}: prepared already, so these options cannot change it; give the original data: "
+                "gossip data prepare SOURCE --out FOLDER"
+            )
         return open_prepared(source)
     work = preparation_of(source, label, wishes or ImageOptions(), out, backbone)
     if work.choice.note:
@@ -267,7 +282,7 @@ def suggest_experiment(
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
     found = prepared(source, label, options, backbone=backbone)
-    for line in found.odd:
+    for line in _account(found).lines(found.odd):
         click.echo(line)
     name = name_of(source.expanduser().resolve())
     table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")
@@ -282,6 +297,12 @@ def suggest_experiment(
     elif path.read_text(encoding="utf-8", errors="replace") != text:
         click.echo(f"{path} exists with other settings and is not used here; to train with those: gossip train {path}")
     return from_table(table, changes, str(path))
+
+
+def _account(found: Prepared) -> Account:
+    from gossip.data.sources.account import account_in
+
+    return account_in(found.folder)
 
 
 def _backbone_of(trained: PortableModel, wish: str, name: str) -> str:

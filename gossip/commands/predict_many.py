@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,12 @@ import numpy as np
 from gossip.commands.data import preparing
 from gossip.data.chunks import Inputs
 from gossip.data.images import picture_content
+from gossip.data.sources.account import UNREADABLE
 from gossip.data.sources.numerals import is_number
-from gossip.data.sources.opening import UNREADABLE
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED
 from gossip.data.sources.recognising import is_table
-from gossip.data.sources.source import Pictures
-from gossip.data.sources.trees import FolderTree, is_picture
+from gossip.data.sources.source import Oddities, Pictures
+from gossip.data.sources.trees import open_tree
 from gossip.errors import DataError, SpecError, cause
 from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.prediction import Prediction
@@ -29,14 +31,18 @@ from gossip.util.atomic_files import write_atomically
 
 SHOWN = 20  # lines; --out and --json give all
 AT_ONCE = 256  # pictures in memory
-UNREADABLE_SHOWN = 5
 
+Files = dict[str, Callable[[], bytes]]  # by name, what gives its content
 Answers = tuple[list[str], Prediction, dict[str, str]]  # names, their answers, and the error of each unreadable picture
 
 
 def are_many(path: Path) -> bool:
-    """Whether a path is a folder of pictures or a table."""
-    return path.is_dir() or is_table(path)
+    """Whether a path is a folder or an archive of pictures, or a table."""
+    return _is_collection(path) or is_table(path)
+
+
+def _is_collection(path: Path) -> bool:
+    return path.is_dir() or path.name.lower().endswith(ARCHIVE_SUFFIXES)
 
 
 def predict_many(
@@ -50,8 +56,8 @@ def predict_many(
     trained = open_model(name)
     if out is not None and not out.parent.is_dir():  # said now, because many photos take minutes
         raise SpecError(f"{out}: cannot be written (there is no folder {out.parent}); choose another file")
-    paths = [path, *more]
-    names, answer, unreadable = _rows(trained, paths) if trained.columns else _pictures(trained, paths, invert)
+    paths, odd = [path, *more], Oddities()
+    names, answer, unreadable = _rows(trained, paths) if trained.columns else _pictures(trained, paths, invert, odd)
     (found, probabilities), problems = answer, answer.problems
     sure = probabilities.max(axis=1).tolist()
     if out is not None:
@@ -61,14 +67,9 @@ def predict_many(
         print(f"{probability:6.1%}  {printable(label)}  {printable(one)}{mark}")
     if len(names) > SHOWN:
         print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
-    for line in answer.report():
+    account = odd.account(len(names))
+    for line in [*answer.report(), *account.lines(odd.lines())]:
         print(printable(line))
-    if unreadable:
-        print(f"left out {len(unreadable):,} of {len(names) + len(unreadable):,} files, which cannot be read:")
-        for error in islice(unreadable.values(), UNREADABLE_SHOWN):
-            print(f"  {printable(error)}")
-        if len(unreadable) > UNREADABLE_SHOWN:
-            print(f"  and {len(unreadable) - UNREADABLE_SHOWN:,} more; --json lists them all")
     if out is not None:
         print(f"wrote    {out}")
     answers = [
@@ -81,6 +82,7 @@ def predict_many(
         "answers": answers,
         "problems": answer.counts(),
         "unreadable": [{"name": one, "error": error} for one, error in unreadable.items()],
+        **account.as_json(),
     }
 
 
@@ -94,7 +96,7 @@ def _answer_rows(names: Sequence[str], answer: Prediction, classes: Sequence[str
 
 def _rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
     path, *others = paths
-    if others or (path.exists() and not are_many(path)):
+    if others or (path.exists() and not (path.is_dir() or is_table(path))):
         raise DataError(
             f"{paths[-1]}: the model of {trained.path} was trained on a table; expected one, such as new.csv"
         )
@@ -102,14 +104,14 @@ def _rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
     return [f"row {number + 1}" for number in range(len(answer[0]))], answer, {}
 
 
-def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None) -> Answers:
+def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None, odd: Oddities) -> Answers:
     if trained.is_of_table:
         raise DataError(
             f"{trained.path}: this model was trained on a table, and the names of its columns are not on this machine; "
             "use the machine that has the prepared data"
         )
-    pictures = _pictures_in(paths)
-    names, read = [*pictures], _reader(trained, [*pictures.values()], invert)
+    pictures = _pictures_in(paths, odd)
+    names, read = [*pictures], _reader(trained, pictures, invert)
     unreadable: dict[str, str] = {}
     parts = []
     with preparing("classifying") as report, closing(read_all(read, len(names), report)) as coming:
@@ -121,36 +123,44 @@ def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None)
     if not parts:
         raise DataError(f"none of the {len(names):,} pictures can be read; " * (len(names) > 1) + unreadable[names[0]])
     answer = Prediction(([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts])))
+    odd.leave_out(UNREADABLE, *unreadable.values())
+    unreadable |= {name: f"{name}: {reason}" for reason in MISSED for name in odd.left_out.get(reason, ())}
     return [name for name in names if name not in unreadable], answer, unreadable
 
 
-def _pictures_in(paths: Sequence[Path]) -> dict[str, Path]:
-    """The pictures by name: within a single folder, or as given. Raises DataError for a path without any."""
-    found: dict[str, Path] = {}
+def _pictures_in(paths: Sequence[Path], odd: Oddities) -> Files:
+    """The pictures by name: within a single folder, or as given. Counts all files. Raises DataError without any."""
+    found: Files = {}
+    others: dict[str, str] = {}
     for path in paths:
         if not path.exists():
             raise DataError(f"{path}: no such file or folder; expected a picture, or a folder of pictures")
-        files = FolderTree(path).paths if path.is_dir() else {path.name: path}
-        pictures = {name: file for name, file in files.items() if is_picture(name) or file.suffix.lower() in UNREADABLE}
-        if len(paths) > 1:  # as from a shell's *, so one of them may be anything
-            found |= {str(file): file for file in (pictures if path.is_dir() else files).values()}
-        else:
-            found = pictures
+        if _is_collection(path):
+            tree, before = open_tree(path), f"{path}/" * (len(paths) > 1)
+            found |= {before + name: partial(tree.read, name) for name in tree.pictures}
+            others |= {before + name: reason for name, reason in tree.survey().take_left_out().items()}
+            odd.extend(tree.odd)
+        elif len(paths) > 1 or not is_table(path):  # as from a shell's *, so it may be anything
+            found[str(path) if len(paths) > 1 else path.name] = partial(picture_content, path)
+    odd.found = len(found) + len(others)
+    for name, reason in others.items():
+        odd.leave_out(reason, name)
     if not found:
-        raise DataError(f"{paths[0]}: no pictures there; expected files such as 1.jpg")
+        raise DataError("; ".join([f"{paths[0]}: no pictures there", "expected files such as 1.jpg", *odd.lines()]))
     return found
 
 
-def _reader(trained: TrainedModel, files: Sequence[Path], invert: bool | None) -> Callable[[int], Inputs]:
+def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callable[[int], Inputs]:
     """A function that gives what the model's layers read of a file, by its number. Raises DataError."""
+    names = [*files]
+    photos = Pictures(lambda number: files[names[number]](), names)
     if trained.backbone and not invert:
-        photos = Pictures(lambda number: picture_content(files[number]), [*map(str, files)])
         return cached_features(photos, trained.extractor)
     if trained.backbone:
         trained.extractor.load()
 
     def read(number: int) -> Inputs:
-        pixels = trained.read(files[number])
+        pixels = photos.pixels(number, trained.shape, trained.fit)
         pixels = 255 - pixels if (trained.sees_inverted(pixels) if invert is None else invert) else pixels
         return trained.extractor.features(pixels) if trained.backbone else pixels
 

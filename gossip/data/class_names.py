@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import SequenceMatcher
 from functools import lru_cache
@@ -21,6 +21,7 @@ from gossip.util.text import normalised
 NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a typing error
 WORD_FROM = 3  # letters, from which on a word has a plural or a typing error: "type A" and "type AS" are two names
 CODES_MOST = 3  # classes that are only numbers; more of them are digits, grades or years, and mean the same everywhere
+COMPARED_MOST = 1_000  # classes among which a plural or an accent is looked for in one data set
 NAMES_KEPT = 1 << 17  # whose plain form is remembered: twice the most classes of a swarm
 
 # Of Latin, Greek and Cyrillic letters; other scripts' marks are letters, and U+0338 is the stroke of "not equal".
@@ -110,6 +111,23 @@ def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
     return [
         name for name, found in same.items() if not found or (found in exact and _spelling(name) != _spelling(found))
     ]
+
+
+def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
+    """The first name of each label's class. parts: the labels of each part of a data set, such as train and test.
+
+    Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
+    """
+    usual: dict[str, str] = {}
+    by_spelling: dict[str, str] = {}
+    for labels in parts:
+        present = {by_spelling.get(_spelling(label)) for label in labels}
+        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_MOST else []
+        for label in labels:
+            if (spelling := _spelling(label)) not in by_spelling:
+                by_spelling[spelling] = (len(spelling) > 1 and same_class(label, absent)) or label
+            usual[label] = by_spelling[spelling]
+    return usual
 
 
 def _found(label: str, labels: Collection[str], whose: str) -> str:

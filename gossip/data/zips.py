@@ -24,7 +24,10 @@ PICTURE_BYTES_MAX = 1 << 24
 DAMAGE = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, OSError, RuntimeError, ValueError)
 
 # Files and folders that are not pictures, but often lie beside them, in small letters. Hidden ones are skipped as well.
-IGNORED_NAMES = {"__macosx", "icon\r", "@eadir", "$recycle.bin", "system volume information", "lost+found"}
+IGNORED_NAMES = {
+    "__macosx", "icon\r", "$recycle.bin", "system volume information", "lost+found",
+    "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@__thumb",  # of Synology's and QNAP's servers
+}  # fmt: skip
 NOTES = {"readme", "license", "licence", "copying"}
 NOTES_SUFFIXES = {
     ".db", ".ini", ".txt", ".md", ".csv", ".tsv", ".json", ".xml", ".yaml", ".yml", ".toml",

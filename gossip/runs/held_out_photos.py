@@ -13,6 +13,7 @@ from gossip.data.class_names import same_class
 from gossip.data.images import Shape, read_image
 from gossip.data.previews import previews_beside
 from gossip.data.recipes import Recipe
+from gossip.data.sources.account import UNREADABLE
 from gossip.data.sources.opening import is_own_data, open_source
 from gossip.data.sources.preparing import Report
 from gossip.data.sources.source import Pixels, Reader
@@ -68,13 +69,13 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
         given, expected = (", ".join(each[:CLASSES_SHOWN]) for each in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {given}; expected some of {expected}")
     others = (label for number in chosen if not names[label := source.items[number].label])
-    source.odd.add("photos of classes that the model does not know, left out", *others)
+    source.odd.leave_out("photos of classes that the model does not know", *others)
     features = cached_features(source.reader, trained.extractor)
     found = dict(zip(kept, read_all(lambda at: features(kept[at]), len(kept), report), strict=True))
     samples = {number: each for number, each in found.items() if not isinstance(each, str)}
     if not samples:
         raise DataError(f"{path}: none of its photos can be read; {found[kept[0]]}")
-    source.odd.add("pictures that cannot be read, left out", *(source.items[n].name for n in kept if n not in samples))
+    source.odd.leave_out(UNREADABLE, *(source.items[n].name for n in kept if n not in samples))
     items, images = [source.items[number] for number in samples], np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))

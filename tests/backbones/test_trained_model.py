@@ -119,6 +119,9 @@ def test_predict_goes_on_past_unreadable_pictures_and_computes_each_once(run: Ru
     (new / "phone.heic").write_bytes(b"ftypheic")
     before, told = Network.calls, result("predict", run.path, new, "--out", tmp_path / "a.csv")
     assert {each["name"] for each in told["unreadable"]} == {"blue/0.jpg", "phone.heic"}
+    assert (told["files"]["found"], told["files"]["read"], len(told["files"]["left_out"])) == (8, 6, 2)
+    packed = shutil.make_archive(str(tmp_path / "packed"), "zip", new)
+    assert "8 files found, 6 read, 2 left out" in gossip("predict", run.path, packed).output
     rows = [*csv.DictReader((tmp_path / "a.csv").read_text().splitlines())]
     assert len(rows) == 6 and all(row["name"].startswith(row["class"]) for row in rows)
     several = result("predict", run.path, new / "blue" / "1-1.jpg", new / "red")["answers"]
@@ -158,7 +161,7 @@ def test_mistakes_show_the_photos_or_say_why_not(run: RunFolder, tmp_path: Path)
 
 def test_eval_on_a_folder_of_new_photos(run: RunFolder, tmp_path: Path) -> None:
     new = write_photos(tmp_path / "new", ("green", "red"), count=4, seed=1)
-    shutil.copytree(new / "red", new / "pink")
+    shutil.move(write_photos(tmp_path / "more", ("red",), count=4, seed=2) / "red", new / "pink")
     (new / "red").rename(new / "Red")
     (new / "green" / "0.jpg").write_text("no picture")
     told = result("eval", run.model, "--data-dir", new, "--mistakes", tmp_path / "wrong.png")

@@ -99,14 +99,14 @@ def test_what_is_odd_is_named_and_the_rest_goes_on(pictures: Path, tmp_path: Pat
     for number in range(40):
         (pictures / "a" / f"copy{number}.png").write_bytes((pictures / "a" / "3.png").read_bytes())
     (pictures / "rare").mkdir()
-    (pictures / "rare" / "1.png").write_bytes((pictures / "b" / "1.png").read_bytes())
+    Image.new("RGB", (20, 30), "green").save(pictures / "rare" / "1.png")
     source = open_source(pictures)
     recipe = prepare(plan(source, ImageOptions(size=(8, 8))), tmp_path / "out", "test")
     counts = source.odd.counts()
     assert counts["pictures that cannot be read, left out"] == 2
     assert counts["classes with hardly any samples, of which none is held out"] == 1
-    assert counts["images that are both trained on and held out"] >= 5
-    assert recipe.train_samples + recipe.test_samples == 101
+    assert counts["copies of other pictures, left out"] == 40
+    assert recipe.train_samples + recipe.test_samples == 61
     assert any("a/broken.png" in line for line in source.odd.lines())
 
 

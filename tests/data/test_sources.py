@@ -6,15 +6,14 @@ import io
 import json
 import pickle
 import struct
-import tarfile
 import unicodedata
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
+from written_files import tarred, write, zipped
 
 from gossip.data.sources.from_names import label_by_own_name
 from gossip.data.sources.numbers import new_rows
@@ -36,31 +35,6 @@ def picture(label: str, number: int) -> bytes:
 
 ALL = {(label, number): picture(label, number) for label in COLOURS for number in range(EACH)}
 FOLDERS = {f"{label}/{number}.png": content for (label, number), content in ALL.items()}
-
-
-def write(root: Path, files: dict[str, bytes]) -> Path:
-    for name, content in files.items():
-        path = root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-    return root
-
-
-def zipped(files: dict[str, bytes]) -> bytes:
-    stream = io.BytesIO()
-    with zipfile.ZipFile(stream, "w") as archive:
-        for name, content in files.items():
-            archive.writestr(name, content)
-    return stream.getvalue()
-
-
-def tarred(path: Path, mode: str, files: dict[str, bytes]) -> Path:
-    with tarfile.open(path, mode) as archive:  # type: ignore[call-overload]
-        for name, content in files.items():
-            info = tarfile.TarInfo(name)
-            info.size = len(content)
-            archive.addfile(info, io.BytesIO(content))
-    return path
 
 
 def check(path: Path, label: str = "") -> None:
@@ -122,7 +96,11 @@ def test_parts_of_the_data_are_no_classes(tmp_path: Path, places: tuple[str, str
 def test_folders_that_are_classes_stay_classes(tmp_path: Path) -> None:
     """A train is also a vehicle, and day is not night; two cats may be called by a number."""
     for names in (("train", "bus"), ("day", "night"), ("cat 1", "cat 2")):
-        files = {f"{name}/{number}.png": picture("cat", number) for name in names for number in range(3)}
+        files = {
+            f"{name}/{number}.png": picture(kind, number)
+            for name, kind in zip(names, COLOURS, strict=False)
+            for number in range(3)
+        }
         assert open_source(write(tmp_path / names[0], files)).classes == tuple(sorted(names))
 
 
@@ -268,7 +246,7 @@ def test_what_a_table_names_in_vain_is_counted(tmp_path: Path) -> None:
     root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
     assert len(source.items) == len(NAMED)
-    assert list(source.odd.counts().values()) == [1, 1] and "images/lost.png" in source.odd.lines()[0]
+    assert list(source.odd.counts().values()) == [1] and "images/lost.png" in source.odd.lines()[0]
 
 
 def test_a_table_whose_label_is_not_clear_asks(tmp_path: Path) -> None:

@@ -8,9 +8,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
 
 from gossip.data.sources.parts import PARTS, part_of
+from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.source import DIGITS_MAX, Item, Oddities
+from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.text_table import Rows, read_rows
-from gossip.data.sources.trees import Tree, is_picture
+from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
 from gossip.util.text import normalised
 
@@ -72,15 +74,14 @@ def _label_among(rows: Rows, pictures: Sequence[str], table: str, odd: Oddities,
     body, named = rows[first:], found[column][first:]
     missing = [row[column] for row, name in zip(body, named, strict=True) if name is None and row[column]]
     odd.add(f"files that {table} names and that are not there, left out", *missing)
-    labels = labels_of(_labels(heads, body, column, table, wanted), table, odd)
+    labels = labels_of(_labels(heads, body, column, table, wanted, odd), table, odd)
     parts = next((number for number, head in enumerate(heads) if plain(head) in PART_WORDS), None)
     items: dict[str, set[Item]] = {}
     for row, name, label in zip(body, named, labels, strict=True):
         if name is not None and label.casefold() not in UNLABELLED:
             part = None if parts is None else PARTS.get(row[parts].casefold())
             items.setdefault(name, set()).add(Item(name, label, part))
-    bare = [name for name, label in zip(named, labels, strict=True) if name and label.casefold() in UNLABELLED]
-    odd.add("files without a label, left out", *bare)
+    odd.leave_out("files without a label", *dict.fromkeys(name for name in named if name and name not in items))
     if not items:
         raise DataError(f"{table}: names pictures, but its column of labels is empty")
     return _of_one_class(items, table, odd)
@@ -107,7 +108,7 @@ def _of_one_class(found: dict[str, set[Item]], table: str, odd: Oddities) -> lis
             f"{table}: names several classes for most pictures, such as {next(iter(several))}; gossip learns one for "
             "each"
         )
-    odd.add(f"pictures with several classes in {table}, left out", *several)
+    odd.leave_out(f"pictures with several classes in {table}", *several)
     return [min(items, key=str) for name, items in found.items() if name not in several]
 
 
@@ -157,9 +158,10 @@ def _without_marks(label: str) -> str:
     return plain if len(plain) > 1 else label
 
 
-def _labels(heads: Sequence[str], body: Rows, files: int, table: str, wanted: str) -> list[str]:
-    """The label of each row."""
+def _labels(heads: Sequence[str], body: Rows, files: int, table: str, wanted: str, odd: Oddities) -> list[str]:
+    """The label of each row. Notes where they come from."""
     column = label_column(heads, wanted, table)
+    why = "as --label says" if wanted else "its only other one" if column is None else "because of its name"
     if column is None:
         others = [number for number in range(len(heads)) if number != files and any(row[number] for row in body)]
         if len(others) == 1:
@@ -169,20 +171,22 @@ def _labels(heads: Sequence[str], body: Rows, files: int, table: str, wanted: st
                     f"{table}: {heads[column] or 'its only other column'} differs in most rows, as captions do; "
                     "expected a column of classes"
                 )
-        elif len(others) > 1 and all(sorted({row[n].removesuffix(".0") for row in body}) == ["0", "1"] for n in others):
+        elif len(others) > 1 and all(row[n].removesuffix(".0") in ("0", "1") for row in body for n in others):
+            odd.classes_from = f"the columns of {table}, which has one for each class"
             return _one_of_many(heads, body, others, table)
         else:
             names = ", ".join(heads[number] or f"column {number + 1}" for number in others) or "no other column"
             raise DataError(f"{table}: which column is the label? Say it with --label; it has {names}")
+    odd.classes_from = f"the column {heads[column] or column + 1} of {table}, {why}"
     return [row[column] for row in body]
 
 
 def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
     """A column per class, with 1 in one of them."""
     marked = [[number for number in columns if row[number].startswith("1")] for row in body]
-    if any(len(each) != 1 for each in marked):
+    if any(len(each) > 1 for each in marked):
         raise DataError(f"{table}: some rows have 1 in several columns; expected one class for each picture")
-    return [heads[number] for (number,) in marked]
+    return [heads[each[0]] if each else "" for each in marked]
 
 
 def label_by_tables(
@@ -193,23 +197,29 @@ def label_by_tables(
     Raises DataError where tables name pictures and none says what they show.
     """
     found: dict[str, Item] = {}
-    refused: DataError | None = None
+    refused: list[str] = []
+    useless: list[str] = []
+    disputed: dict[str, None] = {}
     for table in tables:
         notes, rows = Oddities(), None
+        is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
         try:
             rows = read_rows(tree.read(table), table, notes)
             items = label_by_table(rows, pictures, table, notes, wanted)
         except DataError as error:
-            if rows is not None or table.lower().endswith(".csv"):  # other text may be anything
-                refused = refused or error
+            refused += [str(error)] * (rows is not None or is_table)
             continue
         if len({item.label for item in items}) > 1:  # an example of what to hand in has the same one everywhere
             odd.extend(notes)
+            disputed |= {each.name: None for each in items if found.get(each.name, each).label != each.label}
             found = {item.name: item for item in items} | found
+        elif is_table:
+            what = f"has one class, {items[0].label}" if items else "names hardly any of the pictures"
+            useless.append(f"{table} {what if rows[1:] else 'has no rows'}")
     if refused and not found:
-        raise refused
-    if found:
-        odd.add("pictures that no table names, left out", *(name for name in pictures if name not in found))
+        raise DataError(refused[0])
+    odd.add("tables that are not used", *(refused if found else useless))
+    odd.add("pictures that have another class in a second table, which is ignored", *disputed)
     return list(found.values())
 
 

@@ -6,7 +6,7 @@ import json
 from itertools import chain
 from typing import Any
 
-from gossip.data.sources.trees import is_picture
+from gossip.data.sources.picture_files import is_picture
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 

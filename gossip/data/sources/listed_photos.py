@@ -46,7 +46,9 @@ def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
         reader, stamp = _opened(photo, items[-1].name)
         readers.append(reader)
         mark.update(hashlib.sha256(stamp).digest() + repr(items[-1]).encode())
-    return Source(items, _OneEach(readers)), mark.digest()
+    source = Source(items, _OneEach(readers))
+    source.odd.found, source.odd.classes_from = len(items), "the labels that were given"
+    return source, mark.digest()
 
 
 def as_photo(given: Any, name: str) -> Listed:

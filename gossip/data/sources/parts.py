@@ -1,7 +1,7 @@
 """Tells folders that are parts of a data set from folders that are its classes.
 
 train and test are parts, however they are called: training_set, x_test, seg_train, trainImages. So are fold1 and fold2,
-or a folder for each day, if the same folders are inside each of them.
+or a folder for each day, if the same folders are inside each of them. Dates, devices and bins are known by name.
 """
 
 from __future__ import annotations
@@ -22,8 +22,33 @@ EMPTY_WORDS = {
     *("set", "data", "dataset", "split", "sample", "samples", "file", "files", "x", "y", "image", "images", "img"),
     *("imgs", "picture", "pictures", "pic", "pics", "photo", "photos"),
 }
-# With a number behind them, these name no class.
-NUMBERED_WORDS = EMPTY_WORDS | {"part", "fold", "batch", "shard", "chunk", "session", "folder", "day", "week"}
+
+# The patterns below match whole names in small letters, with one space between words and numbers.
+MONTH = r"(jan|febr?)(uary?)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|(sept?|nov|dec)(ember)?|oct(ober)?"
+YEAR = r"(19[7-9]|20[0-4])\d"
+# What cameras and photo libraries call their folders, and where people put what is still to be sorted.
+UNSORTED = re.compile(
+    rf"(([a-z]+ )?(ph|f)otos? \w+ |(\d\d? )?({MONTH}) (\d\d? )?|(\d\d? ){{2}})?{YEAR}( ?\d\d?){{0,2}}( ({MONTH}))?"
+    r"|dcim|1\d\d (apple|andro|canon|nikon|gopro|media|msdcf|olymp|fuji|pana)|camera (roll|uploads?)|whatsapp images"
+    r"|all (photos|pictures|images)|recents|favou?rites|downloads|(new|untitled) folder( \d+)?|unsorted|to ?sort"
+    r"|unlabell?ed|inbox|test"
+)
+# Classes beside other classes, as phone beside cup, but not if all folders are called so.
+ANONYMOUS = re.compile(
+    rf"{MONTH}|.*\b{YEAR} \d\d \d\d\b.*"
+    r"|(\w+ ?s |my |old |new |from )?((i|smart|cell)?phone|ipad|camera|webcam|dslr|gopro|sd card)( \d.*| [a-z])?"
+    r"|(pixel|galaxy|canon|nikon) (\w+ )?\d.*|(tablet|drone|scanner|android|mobile|cam|device|set)( \d+)?"
+    r"|images?|imgs?|photos?|pictures?|pics|data|originals?|edited|jpe?g|png"
+    r"|(.+ )?(part|fold|batch|shard|chunk|session|folder|export|takeout|images?|img|dsc|photos?|item|patient|obs"
+    r"|observation|specimen)( \d+)+"
+)
+MONTH_OR_DAY = re.compile(rf"(.*/)?{YEAR}/(0[1-9]|1[0-2])(/[0-3]\d)?")  # a whole path: 2024/05/17
+IDENTIFIER = re.compile(r"[0-9a-f-]{20,}")  # a UUID or a checksum
+BINS = re.compile(r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache")
+TRASH = {"trash", "bin", "papierkorb", "corbeille", "papelera", "cestino", "prullenbak"}
+WASTE = re.compile(
+    r"recycl|compost|cardboard|plastic|paper|glass|metal|organic|clean|waste|bottle|chair|(no|not|non) ?trash"
+)
 
 
 class Role(NamedTuple):
@@ -56,7 +81,14 @@ def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
             return {name: Role(PARTS[found[0]]) for name, found in said.items()}
         if all(rests.values()) and min(Counter(rests.values()).values()) > 1:  # train_cats, test_cats, train_dogs ...
             return {name: Role(PARTS[found[0]], " ".join(rests[name])) for name, found in said.items()}
-    if are_numbered(inside) and _repeat(inside.values()):
+    splits = {name: split_named(name) for name in inside}
+    others = {name for name, split in splits.items() if split is None}
+    below = {inner for name in inside.keys() - others for inner in inside[name]}
+    if {False, True} <= {*splits.values()} and (others.isdisjoint(below) if below else len(others) < 2):
+        return {name: Role(split) for name, split in splits.items()}  # train, test and examples
+    is_class = any({"class", "grade", "stage", "type", "label"} & {*found} for found in words.values())
+    has_words = not all(is_anonymous(name) for names in inside.values() for name in names)
+    if are_numbered(inside) and has_words and not is_class and are_repeated(inside.values()):
         return dict.fromkeys(inside, Role(None))
     return {}
 
@@ -66,9 +98,37 @@ def are_numbered(names: Collection[str]) -> bool:
     return len(names) > 1 and len({re.sub(r"\d+", "0", name.casefold()) for name in names}) == 1
 
 
-def are_numbered_parts(names: Collection[str]) -> bool:
-    """Whether they are called like parts: images_part_1 and images_part_2."""
-    return are_numbered(names) and not NUMBERED_WORDS.isdisjoint(_words(next(iter(names))))
+def split_named(name: str) -> bool | None:
+    """Whether a folder is held out, if its name says that and nothing else; otherwise None."""
+    words = [word for word in _words(name) if word not in EMPTY_WORDS]
+    return PARTS.get(words[0]) if len(words) == 1 else None
+
+
+def is_anonymous(name: str) -> bool:
+    """Whether a folder is named after a date, a device, a batch or an item."""
+    return bool(
+        UNSORTED.fullmatch(plain := _spaced(name)) or ANONYMOUS.fullmatch(plain) or IDENTIFIER.fullmatch(name.lower())
+    )
+
+
+def is_unsorted(name: str, beside: Collection[str]) -> bool:
+    """Whether a folder is not a class, even beside classes. Beside 500 and 1000, the name 2000 is not a year."""
+    numbers = (other for other in beside if name[0].isdecimal() and other[0].isdecimal())
+    return bool(UNSORTED.fullmatch(_spaced(name))) and all(map(is_anonymous, numbers))
+
+
+def is_bin(name: str, folders: Collection[str]) -> bool:
+    """Whether a folder holds deleted or derived pictures. Beside glass and paper, trash is a class."""
+    plain, others = _spaced(name), map(_spaced, folders)
+    if plain in TRASH:
+        return not any(map(WASTE.match, others))
+    if plain == "archive":
+        return any(other.startswith(("google ", "photos from ")) for other in others)
+    return "images" in others if plain == "masks" else bool(BINS.fullmatch(plain))
+
+
+def _spaced(name: str) -> str:
+    return " ".join(re.findall(r"\d+|[^\W\d_]+", name.casefold()))
 
 
 def part_of(name: str) -> bool | None:
@@ -82,7 +142,7 @@ def _class_in(name: str) -> str:
     return re.sub(rf"^({word})[ _.-]?|[ _.-]?({word})$|[ _.-]({word})(?=[ _.-])", "", name.casefold(), count=1)
 
 
-def _repeat(inside: Collection[Collection[str]]) -> bool:
+def are_repeated(inside: Collection[Collection[str]]) -> bool:
     """Whether most names of inner folders are in several of the outer ones: those do not tell what is in them."""
     counts = Counter(name.casefold() for names in inside for name in set(names))
     return len(counts) > 1 and 2 * sum(count > 1 for count in counts.values()) >= len(counts)

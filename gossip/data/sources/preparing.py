@@ -12,7 +12,7 @@ import json
 import shutil
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.data.chunks import (
     MANIFEST,
@@ -39,8 +40,11 @@ from gossip.data.images import Fit, Shape
 from gossip.data.previews import SHAPE as PREVIEW_SHAPE
 from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
+from gossip.data.sources.account import ACCOUNT, UNREADABLE
+from gossip.data.sources.copies import COMPARED_MOST, Lookalikes
 from gossip.data.sources.equal_rows import held_out_by_content
-from gossip.data.sources.source import Photos, Reader, Source
+from gossip.data.sources.picture_files import by_signature
+from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source
 from gossip.errors import DataError, cause
 from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_cores
@@ -52,7 +56,7 @@ JOURNAL = "unfinished.jsonl"
 SAMPLED = 200  # items whose size is looked up before one is chosen for all
 SIDE, SIDE_OF_MANY, MANY = 64, 32, 20_000  # pixels; and from how many items on a smaller image must do
 HELD_OUT, HELD_OUT_OF_MANY, HELD_OUT_MAX = 0.2, 0.1, 10_000
-HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
+PHOTO_SIDE_LEAST = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
 AHEAD = 2  # lots that are decoded while one is written
 TIMED = 8  # items decoded before the work, to say how long it will take
 
@@ -122,6 +126,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     }
     if not all(parts.values()):
         few = f"{len(source.items)} items are too few to hold some out; expected a class with {HELD_OUT_FROM} at least"
+        few += "".join(f"; {line}" for line in source.odd.account(len(source.items)).lines())
         raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
@@ -131,11 +136,11 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
     """Write the data set into a folder and return its recipe. Raises DataError.
 
-    What cannot be read is left out and named in the source's oddities, as are images that are in both parts.
+    What cannot be read is left out and named in the source's oddities, as are held-out copies of training pictures.
     """
     odd, found = planned.source.odd, _Statistics(planned)
     chunks: list[Chunk] = []
-    held_out: list[int] = []
+    read: dict[Part, list[int]] = {part: [] for part in PARTS}
     with _clear_errors(folder):
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
@@ -149,19 +154,26 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
                     )
                     if content:
                         chunks.append(found.add(part, content, journal.sha256(number)))
-                    odd.add("pictures that cannot be read, left out", *unreadable.values())
-                    if part == "test":
-                        held_out += [item for at, item in enumerate(picked) if at not in unreadable]
+                    for at, error in unreadable.items():
+                        _note_unreadable(planned.source, picked[at], error)
+                    read[part] += [item for at, item in enumerate(picked) if at not in unreadable]
                     done += len(picked)
                     report(done, planned.samples)
+                leaked = _leaked(planned.source, read, found.lookalikes.pairs())
+                chunks = _without(leaked, chunks, folder, planned, found) if leaked else chunks
+                held_out = [item for at, item in enumerate(read["test"]) if at not in leaked]
                 if photos := planned.source.photos:
                     write_previews(folder, pool.map(partial(_preview, photos.reader), held_out))
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
         manifest = found.manifest(chunks)
-        if not manifest.columns:  # rows of a table are often equal by chance
-            odd.add("images that are both trained on and held out", *found.in_both())
+        if odd.found:
+            trained = {planned.source.items[number].label for number in read["train"]}
+            untrained = (name for name in planned.source.classes if name not in trained)
+            odd.add("classes without a picture to train on", *untrained)
+        account = odd.account(sum(chunk.samples for chunk in chunks))
+        write_atomically(folder / ACCOUNT, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
         names = [planned.source.items[number].name for number in held_out]
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
@@ -328,6 +340,47 @@ def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) ->
     return lambda: _joined(planned, picked, list(coming))
 
 
+def _note_unreadable(source: Source, number: int, error: str) -> None:
+    """Leave an item out. A file that is called .jpg may be a HEIC file or a placeholder."""
+    reason = ""
+    with contextlib.suppress(DataError):
+        reason = by_signature(source.reader.content(number))
+    source.odd.leave_out(reason or UNREADABLE, source.items[number].name if reason else error)
+
+
+def _leaked(source: Source, read: Mapping[Part, list[int]], pairs: list[tuple[int, int]]) -> set[int]:
+    """The places of the held-out samples to leave out, since the model trains on the same picture.
+
+    read: the items in the chunks. pairs: of `Lookalikes`. Arrays keep a test part that they come with.
+    """
+    items, trained = [source.items[number] for part in PARTS for number in read[part]], len(read["train"])
+    disputed = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
+    source.odd.add("pictures that look the same and have different classes", *disputed)
+    places = sorted({b for a, b in pairs if a < trained <= b and items[a].label == items[b].label})
+    names = [items[at].name for at in places]
+    if len(places) == len(read["test"]) or (not source.odd.found and items[-1].is_held_out):
+        source.odd.add("images that are both trained on and held out, which inflates the accuracy", *names)
+        return set()
+    source.odd.leave_out("held-out pictures that look the same as one that is trained on", *names)
+    return {at - trained for at in places}
+
+
+def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan, found: _Statistics) -> list[Chunk]:
+    """Write the held-out chunks, which are the last ones, again without the samples at these places."""
+    kept, first = [chunk for chunk in chunks if chunk.part == "train"], 0
+    for number in range(len(kept), len(chunks)):
+        images, labels = samples_in((folder / chunk_name(number)).read_bytes(), planned.shape, planned.dtype)
+        (folder / chunk_name(number)).unlink()
+        stays = np.array([first + at not in leaked for at in range(len(labels))])
+        first += len(labels)
+        found.remove_held_out(labels[~stays])
+        if content := images[stays].tobytes() + labels[stays].tobytes():
+            write_atomically(folder / chunk_name(len(kept)), content, durable=False)
+            digest = hashlib.sha256(content).hexdigest()
+            kept.append(Chunk(part="test", samples=int(stays.sum()), bytes=len(content), sha256=digest))
+    return kept
+
+
 def _preview(photos: Reader, number: int) -> bytes:
     try:
         return as_preview(photos.pixels(number, PREVIEW_SHAPE, "photo"))
@@ -355,15 +408,15 @@ class _Statistics:
         channels = planned.shape[2]
         self._sums, self._squares, self._pixels = [0] * channels, [0] * channels, 0
         self._counts = {part: np.zeros(len(planned.classes), np.int64) for part in PARTS}
-        self._digests: dict[Part, list[int]] = {part: [] for part in PARTS}  # of images, by this process
-        self._held_out: list[int] = []  # labels
+        source = planned.source
+        are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
+        self.lookalikes = Lookalikes(is_exact=not are_photos or planned.samples > COMPARED_MOST)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
         images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
         self._counts[part] += np.bincount(labels, minlength=len(self._planned.classes))
-        self._digests[part] += [hash(image.tobytes()) for image in images]
-        if part == "test":
-            self._held_out += labels.tolist()
+        if not self._planned.source.columns:  # rows of a table are often equal by chance
+            self.lookalikes.add(images)
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
             self._pixels += len(flat)
@@ -378,10 +431,8 @@ class _Statistics:
                 self._squares[channel] += int(histogram @ np.arange(256) ** 2)
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
-    def in_both(self) -> list[str]:
-        """The classes of images that are held out, and trained on too."""
-        trained_on, held_out = {*self._digests["train"]}, zip(self._digests["test"], self._held_out, strict=True)
-        return [self._planned.classes[label] for digest, label in held_out if digest in trained_on]
+    def remove_held_out(self, labels: NDArray[np.uint16]) -> None:
+        self._counts["test"] -= np.bincount(labels, minlength=len(self._planned.classes))
 
     def manifest(self, chunks: Sequence[Chunk]) -> Manifest:
         """Raises DataError where no sample is left to train on or to test with."""

@@ -10,9 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossip.data.sources.numerals import is_number
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, is_picture
 from gossip.data.sources.spreadsheets import BEGINNINGS
 from gossip.data.sources.text_table import SUFFIXES, first_rows
-from gossip.data.sources.trees import ARCHIVE_SUFFIXES, FolderTree, Tree, is_picture, read_at_most, unpacker_of
+from gossip.data.sources.trees import FolderTree, Tree, read_at_most, unpacker_of
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pixels
 from gossip.data.recipes import Dtype
-from gossip.data.sources.scaling import as_levels, constant_of
+from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, as_kind, line_of
+from gossip.data.sources.scaling import as_levels
 
-NAMES_SHOWN = 3  # of what is odd
+HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
 
 
@@ -28,9 +29,14 @@ class Item(NamedTuple):
 
 
 class Oddities:
-    """What is odd in the data, by kind, with the names that show it. Training goes on without these, or with them."""
+    """What is odd in the data, by kind, with the names that show it. Training goes on without these, or with them.
+
+    For picture files it also collects their account. found, classes_from: as in `Account`.
+    """
 
     def __init__(self) -> None:
+        self.found, self.classes_from = 0, ""
+        self.left_out: dict[str, list[str]] = {}
         self._names: dict[str, list[str]] = {}
         self._of_features: set[str] = set()
 
@@ -38,6 +44,28 @@ class Oddities:
         """kind: words that go before a count, such as "pictures that cannot be read"."""
         if names:
             self._names.setdefault(kind, []).extend(names)
+
+    def leave_out(self, reason: str, *names: str) -> None:
+        """Note files that are not read, with one name for each. Advice may follow the reason, after a semicolon."""
+        if names:
+            self.left_out.setdefault(reason, []).extend(names)
+        if reason not in ROUTINE:
+            self.add(as_kind(reason), *names)
+
+    def take_left_out(self) -> dict[str, str]:
+        """Remove what `leave_out` has added, and return one reason for each name."""
+        taken, self.left_out = self.left_out, {}
+        for reason in taken:
+            self._names.pop(as_kind(reason), None)
+        return {name: reason for reason, names in taken.items() for name in names}
+
+    def account(self, read: int) -> Account:
+        """read: how many pictures were decoded and used."""
+        left_out = (
+            LeftOut(reason, len(names), (*dict.fromkeys(names),)[:NAMES_KEPT])
+            for reason, names in self.left_out.items()
+        )
+        return Account(self.found, read, self.classes_from, (*left_out,))
 
     def add_of_features(self, kind: str, *names: str) -> None:
         """`add` what holds only while a table's own columns decide its features."""
@@ -48,19 +76,22 @@ class Oddities:
         """Remove what `add_of_features` has added."""
         self._names = {kind: names for kind, names in self._names.items() if kind not in self._of_features}
 
+    def forget_left_out(self, titles: Collection[str]) -> None:
+        """These columns have features after all."""
+        for kind in [kind for kind in self._names if kind in self._of_features and kind.endswith("left out")]:
+            self.add(kind, *(name for name in self._names.pop(kind) if name not in titles))
+
     def extend(self, other: Oddities) -> None:
         self._of_features |= other._of_features
+        self.classes_from = self.classes_from or other.classes_from
+        for reason, names in other.left_out.items():
+            self.left_out.setdefault(reason, []).extend(names)
         for kind, names in other._names.items():
             self.add(kind, *names)
 
     def lines(self) -> list[str]:
         """A line for each kind: how many, and the first few names, each once."""
-        lines = []
-        for kind, names in self._names.items():
-            shown = list(dict.fromkeys(names))
-            more = " ..." if len(shown) > NAMES_SHOWN else ""
-            lines.append(f"{kind}: {len(names):,} ({', '.join(shown[:NAMES_SHOWN])}{more})")
-        return lines
+        return [line_of(kind, len(names), names) for kind, names in self._names.items()]
 
     def counts(self) -> dict[str, int]:
         return {kind: len(names) for kind, names in self._names.items()}
@@ -115,16 +146,6 @@ class Source:
         """The labels that occur, in the order in which people count: 2 before 10."""
         return in_order({item.label for item in self.items})
 
-    def as_pixels(self) -> Source:
-        """A table with pixels in place of its float32 features, as versions before 0.4.0 read it; others unchanged."""
-        if not self.columns or self.dtype == "uint8" or not isinstance(self.reader, Pixels):
-            return self
-        columns = tuple(
-            (name, low, high) if (value := constant_of(low, high)) is None else (name, value - 0.5, value + 0.5)
-            for name, low, high in self.columns
-        )
-        return replace(self, reader=self.reader.in_levels(), columns=columns, dtype="uint8")
-
 
 class Pictures:
     """Reads picture files. content: the file of an item, by number; names: for errors."""
@@ -147,10 +168,6 @@ class Pixels:
 
     def __init__(self, images: Inputs) -> None:
         self._images = images
-
-    def in_levels(self) -> Pixels:
-        """The same features as pixels."""
-        return Pixels(as_levels(self._images.astype(np.float32, copy=False)))
 
     def shape(self, number: int) -> Shape:
         height, width, channels = self._images.shape[1:]

@@ -7,17 +7,25 @@ wrote. Nothing is unpacked under its name, so none can lead out of the folder.
 from __future__ import annotations
 
 import bz2
+import contextlib
 import gzip
 import lzma
 import os
+import posixpath
 import tarfile
 import tempfile
 import zipfile
-from collections.abc import Callable, Iterable
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import cached_property
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, BinaryIO, Protocol, cast
+from typing import IO, Any, BinaryIO, cast
 
+from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import part_of
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CLOSED, why_hidden, why_left_out
+from gossip.data.sources.picture_files import is_picture as is_picture
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
@@ -28,28 +36,74 @@ PIECE_BYTES = 1 << 20  # read at a time
 FILES_MAX = 5_000_000
 NAME_CHARS_MAX, LEVELS_MAX = 1_024, 64  # of a path in an archive
 RATIO_MAX = 100  # a tar file of pictures shrinks by a few percent, one of text ten times: more is made to fill the disk
-PICTURE_SUFFIXES = {
-    ".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".gif", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".pbm", ".pnm",
-    ".avif",
-}  # fmt: skip
-ARCHIVE_SUFFIXES = (".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz2", ".tar.xz", ".txz")
 # The first bytes of a compressed file -> what opens it.
 UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 
 
-class Tree(Protocol):
-    """names: of all files, sorted, without hidden ones and what systems put beside people's files."""
+class Tree(ABC):
+    """Files by name.
 
-    names: list[str]
-    odd: Oddities
+    skipped: (name, reason) of each file that is not among `names`, such as a hidden one. folders: also empty ones.
+    """
 
-    def read(self, name: str) -> bytes:
-        """A file's content. Several threads may call it at once. Raises DataError."""
+    def __init__(self) -> None:
+        self.odd = Oddities()
+        self.skipped: list[tuple[str, str]] = []
+        self.folders: list[str] = []
+        self.sizes: dict[str, int] = {}  # in bytes, of each of `names`
 
+    @abstractmethod
+    def read(self, name: str, size: int = 0) -> bytes:
+        """A file's content, or its first `size` bytes. Several threads may call it at once. Raises DataError."""
 
-def is_picture(name: str) -> bool:
-    end = f".{name.rpartition('.')[2].rstrip('/').lower()}"  # quicker than a path, for each cell of a table
-    return end in PICTURE_SUFFIXES and PurePosixPath(name).suffix.lower() == end
+    @cached_property
+    def names(self) -> list[str]:
+        return sorted(self.sizes)
+
+    @cached_property
+    def pictures(self) -> list[str]:
+        return [name for name, reason in self._reasons.items() if not reason]
+
+    @cached_property
+    def _reasons(self) -> dict[str, str]:
+        return {name: why_left_out(name, self.read) for name in self.names}
+
+    def survey(self) -> Oddities:
+        """The beginning of an account: all files are counted, and those that are not `pictures` are left out."""
+        odd = Oddities()
+        odd.extend(self.odd)
+        for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
+            odd.found += 1
+            if reason:
+                odd.leave_out(reason, name)
+        return odd
+
+    def all_skipped(self) -> list[tuple[str, str]]:
+        """With the files in hidden folders, which may take long to list."""
+        return self.skipped
+
+    def with_archive(self, name: str) -> str:
+        """A file's path if each archive is a folder."""
+        return name
+
+    def _add(self, path: str, size: int | None) -> str:
+        """Note a file, and return its name, or "" if it is skipped. size: None for a broken link or a pipe."""
+        parts = [part for part in _composed(path).split("/") if part not in ("", ".")]
+        name = "/".join(parts)
+        if len(path) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
+            reason = f"files of more than {NAME_CHARS_MAX:,} letters or {LEVELS_MAX} folders in their path"
+        elif ".." in parts:
+            reason = "files whose path leads out of the archive"
+        elif any(map(is_hidden, parts)):
+            reason = why_hidden(name)
+        elif size is None or not name:
+            reason = CLOSED
+        else:
+            self.skipped += [(name, "files that a later one of the same name replaces")] * (name in self.sizes)
+            self.sizes[name] = size
+            return name
+        self.skipped.append((name[:NAME_CHARS_MAX], reason))
+        return ""
 
 
 def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
@@ -58,18 +112,36 @@ def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
 
 
 def open_tree(path: Path) -> Tree:
-    """The files in a folder or an archive; of a folder that holds archives and no pictures, those inside them.
+    """The files in a folder or an archive, with those of the archives in it if these outnumber its pictures.
 
     Raises DataError.
     """
-    if path.is_dir():
-        folder = FolderTree(path)
-        archives = [name for name in folder.names if name.lower().endswith(ARCHIVE_SUFFIXES)]
-        if archives and not any(map(is_picture, folder.names)):
-            return JoinedTree((name, open_tree(folder.paths[name])) for name in archives)
-        return folder
+    tree = FolderTree(path) if path.is_dir() else _open_archive(path)
+    archives = [name for name in tree.names if name.lower().endswith(ARCHIVE_SUFFIXES)]
+    if not archives or len(archives) <= len(tree.pictures):
+        return tree
+    if isinstance(tree, FolderTree):
+        return JoinedTree(tree, {name: _open_archive(tree.paths[name]) for name in archives})
+    sizes = [tree.sizes[name] for name in archives]
+    if max(sizes) > FILE_BYTES_MAX or sum(sizes) > RATIO_MAX * path.stat().st_size:
+        raise DataError(f"{path}: holds large archives, such as {archives[0]}; unpack it first")
+    inner = {}
+    for name in archives:
+        try:
+            with tempfile.NamedTemporaryFile() as file:  # its tree keeps it open
+                file.write(tree.read(name))
+                file.flush()
+                inner[name] = _open_archive(Path(file.name))
+        except (DataError, OSError) as error:
+            raise DataError(f"{path}: {name} in it cannot be opened; unpack it first") from error
+    return JoinedTree(tree, inner)
+
+
+def _open_archive(path: Path) -> Tree:
     try:
-        if zipfile.is_zipfile(path):
+        with path.open("rb") as file:
+            is_tar = file.read(262)[257:] == b"ustar"  # zipfile would take a tar file for the last zip file in it
+        if not is_tar and zipfile.is_zipfile(path):
             return ZipTree(path)
         if tarfile.is_tarfile(path):
             return TarTree(path)
@@ -81,44 +153,60 @@ def open_tree(path: Path) -> Tree:
     )
 
 
-class FolderTree:
-    """A folder and all below it; links are followed."""
+class FolderTree(Tree):
+    """A folder and all below it. Links are followed last, and not to a folder that is read already or lies above."""
 
     def __init__(self, folder: Path, files_max: int = FILES_MAX) -> None:
         """Raises DataError where there are more files than files_max."""
-        self.odd = Oddities()
+        super().__init__()
         self.paths: dict[str, Path] = {}
-        seen = set()
-        for place, folders, files in os.walk(folder, followlinks=True, onerror=self._note):
-            status = Path(place).stat()
-            if (status.st_dev, status.st_ino) in seen:  # a link to a folder above
-                folders.clear()
+        self._root, self._hidden = folder, list[str]()
+        seen, waiting = {*folder.resolve().parents}, deque([""])
+        while waiting:
+            inside = waiting.popleft()
+            if (real := (folder / inside).resolve()) in seen:
+                self.odd.add("links to folders that are read already, not followed", _composed(inside))
                 continue
-            seen.add((status.st_dev, status.st_ino))
-            folders[:] = sorted(name for name in folders if not is_hidden(name))
-            inside = Path(place).relative_to(folder)
-            for name in files:
-                if not is_hidden(name):
-                    self.paths[_composed((inside / name).as_posix())] = Path(place, name)
+            seen.add(real)
+            try:
+                entries = sorted(os.scandir(folder / inside), key=lambda entry: entry.name)
+            except OSError:
+                self.odd.add("folders that cannot be read", _composed(inside) or str(folder))
+                continue
+            self.folders.append(_composed(inside))
+            for entry in entries:
+                path, size, is_folder = posixpath.join(inside, entry.name), None, False
+                with contextlib.suppress(OSError):
+                    size, is_folder = entry.stat().st_size if entry.is_file() else None, entry.is_dir()
+                if is_folder and is_hidden(entry.name):
+                    self._hidden.append(path)
+                elif is_folder:
+                    waiting.insert(len(waiting) * entry.is_symlink(), path)
+                elif name := self._add(path, size):
+                    self.paths[name] = Path(entry.path)
             _refuse_too_many(len(self.paths), folder, files_max)
-        self.names = sorted(self.paths)
 
-    def read(self, name: str) -> bytes:
+    def all_skipped(self) -> list[tuple[str, str]]:
+        return self.skipped + [
+            (_composed(Path(place, name).relative_to(self._root).as_posix()), HIDDEN)
+            for folder in self._hidden
+            for place, _, names in os.walk(self._root / folder)
+            for name in names
+        ]
+
+    def read(self, name: str, size: int = 0) -> bytes:
         try:
             with self.paths[name].open("rb") as file:
-                return _limited(file, name)
+                return file.read(size) if size else _limited(file, name)
         except OSError as error:
             raise DataError(f"{name}: cannot be read ({error.strerror})") from error
 
-    def _note(self, error: OSError) -> None:
-        self.odd.add("folders that cannot be read", str(error.filename))
 
-
-class ZipTree:
+class ZipTree(Tree):
     """A zip file of any origin: the names of Macs, Windows and old tools are understood."""
 
     def __init__(self, path: Path) -> None:
-        self.odd = Oddities()
+        super().__init__()
         self._archive = zipfile.ZipFile(path)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
@@ -130,40 +218,45 @@ class ZipTree:
             if is_utf_8 and has_unknown_encoding(member):
                 name = name.encode("cp437").decode()
             name = name if "/" in name else name.replace("\\", "/")
-            if not name.endswith("/") and (clean := _inside(name, self.odd)):
+            if name.endswith("/"):
+                self.folders.append(_composed(name).strip("/"))
+            elif clean := self._add(name, member.file_size):
                 self._members[clean] = member
-        self.names = sorted(self._members)
 
-    def read(self, name: str) -> bytes:
+    def read(self, name: str, size: int = 0) -> bytes:
         member = self._members[name]
         if member.flag_bits & ENCRYPTED:
             raise DataError(f"{name}: encrypted with a password; expected a zip file without one")
         try:
             with self._archive.open(member) as file:
-                return _limited(file, name)
+                return file.read(size) if size else _limited(file, name)
         except NotImplementedError as error:
             raise DataError(f"{name}: compressed in a way that cannot be read here") from error
         except DAMAGE as error:
             raise DataError(f"{name}: damaged in its zip file") from error
 
 
-class TarTree:
+class TarTree(Tree):
     """A tar file. A compressed one is unpacked into a nameless temporary file first, since it has no index."""
 
     def __init__(self, path: Path) -> None:
-        self.odd = Oddities()
+        super().__init__()
         self._file = _uncompressed(path)
-        self._places: dict[str, tuple[int, int]] = {}  # name -> where it begins, and its size
+        self._begins: dict[str, int] = {}
         with tarfile.open(fileobj=self._file, mode="r:") as archive:
-            for member in archive:
-                if member.isfile() and not member.issparse() and (clean := _inside(member.name, self.odd)):
-                    self._places[clean] = (member.offset_data, member.size)
-                    _refuse_too_many(len(self._places), path)
+            for count, member in enumerate(archive):
+                _refuse_too_many(count, path)
+                size, begin = member.size if member.isfile() and not member.issparse() else None, member.offset_data
+                if member.islnk() and (first := posixpath.normpath(_composed(member.linkname))) in self.sizes:
+                    size, begin = self.sizes[first], self._begins[first]
+                if member.isdir():
+                    self.folders.append(posixpath.normpath(_composed(member.name)))
+                elif clean := self._add(member.name, size):
+                    self._begins[clean] = begin
         self._file.seek(0)
-        self.names = sorted(self._places)
 
-    def read(self, name: str) -> bytes:
-        begin, size = self._places[name]
+    def read(self, name: str, size: int = 0) -> bytes:
+        begin, size = self._begins[name], min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
             raise _too_large(name)
         content = os.pread(self._file.fileno(), size, begin)
@@ -172,31 +265,42 @@ class TarTree:
         return content
 
 
-class JoinedTree:
+class JoinedTree(Tree):
     """Several archives in a folder, as if they were unpacked there.
 
     One that is called like a part of the data, as train.zip, becomes a folder of that name. Where another archive has
     files of the same names, as WebDataset's shards do, the archive's name goes before theirs.
     """
 
-    def __init__(self, parts: Iterable[tuple[str, Tree]]) -> None:
-        """parts: (name of the archive, its files)."""
-        self.odd = Oddities()
-        self._places: dict[str, tuple[Tree, str]] = {}
-        for archive, tree in parts:
-            self.odd.extend(tree.odd)
+    def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
+        """parts: the files of the archives in `outer`, by the archive's name."""
+        super().__init__()
+        self._places: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
+        self._outer, self.odd = outer, outer.odd
+        if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
+            self._places = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
+        for archive, tree in parts.items():
+            self.skipped += [(f"{archive}/{name}", reason) for name, reason in tree.skipped]
             path = PurePosixPath(archive)
             stem = path.name.partition(".")[0]
             folder = path.with_name(stem) if part_of(stem) is not None else path.parent
-            places = {str(folder / name): (tree, name) for name in tree.names}
-            if not places.keys().isdisjoint(self._places):
-                places = {str(folder / _with_stem(name, stem)): (tree, name) for name in tree.names}
-            self._places |= places
-        self.names = sorted(self._places)
+            places = {str(folder / name): name for name in tree.names}
+            for prefix in (stem, path.name):
+                if not places.keys().isdisjoint(self._places):
+                    places = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
+            self._places |= {self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in places.items()}
+            self.folders += [str(folder / name) for name in tree.folders] if tree.names else [archive]
 
-    def read(self, name: str) -> bytes:
-        tree, inner = self._places[name]
-        return tree.read(inner)
+    def read(self, name: str, size: int = 0) -> bytes:
+        tree, inner, _ = self._places[name]
+        return tree.read(inner, size)
+
+    def all_skipped(self) -> list[tuple[str, str]]:
+        return self.skipped + self._outer.all_skipped()
+
+    def with_archive(self, name: str) -> str:
+        _, inner, archive = self._places[name]
+        return posixpath.join(archive, inner)
 
 
 def _with_stem(name: str, stem: str) -> PurePosixPath:
@@ -211,18 +315,6 @@ def _composed(name: str) -> str:
     """In composed Unicode. Python gives the bytes of names that are not UTF-8, from old systems, as surrogates."""
     content = name.encode(errors="surrogateescape")
     return normalised("NFC", content.decode() if _is_utf_8(content) else content.decode("cp1252", "replace"))
-
-
-def _inside(name: str, odd: Oddities) -> str:
-    """A member's name as one of ours; "" for what is hidden, too long, or leads out of the archive."""
-    parts = [part for part in _composed(name).split("/") if part not in ("", ".")]
-    if len(name) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
-        odd.add(f"files of more than {NAME_CHARS_MAX:,} letters or {LEVELS_MAX} folders in their path, left out", name)
-        return ""
-    if ".." in parts:
-        odd.add("files whose path leads out of the archive, left out", name)
-        return ""
-    return "" if any(map(is_hidden, parts)) else "/".join(parts)
 
 
 def _is_utf_8(name: bytes) -> bool:

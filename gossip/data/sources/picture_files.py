@@ -1,0 +1,83 @@
+"""Tells pictures from the other files of a folder or an archive, by their content where the name leaves it open."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from gossip.data.sources.account import HIDDEN, NO_PICTURES
+from gossip.errors import DataError
+
+PICTURE_SUFFIXES = {
+    ".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".gif", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".pbm", ".pnm",
+    ".avif",
+}  # fmt: skip
+ARCHIVE_SUFFIXES = (".zip", ".tm", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz2", ".tar.xz", ".txz")
+HEAD_BYTES = 132  # DICOM's signature ends there
+READABLE = re.compile(
+    rb"\xff\xd8\xff|\x89PNG|GIF8[79]a|BM.{4}\0{4}|RIFF.{4}WEBP|II[*+]\0(?!.{4}CR)|MM\0[*+]|.{4}ftypavi[fs]"
+    rb"|P[1-6]\s+(#|\d+\s+\d)",
+    re.DOTALL,
+)
+
+# Why a file is left out.
+RAW = "raw photos; export them as JPEG"
+OTHER_FORMATS = "pictures of kinds that cannot be read here; export them as JPEG"
+PLACEHOLDERS = "placeholders of files that are in the cloud; download them"
+VIDEOS = "videos"
+ARCHIVES = "archives beside the pictures; unpack them to use them"
+CLOSED = "files that cannot be opened"
+MISSED = (RAW, OTHER_FORMATS, PLACEHOLDERS, CLOSED)  # these may be photos that their owner expects to be read
+
+# The suffix counts first: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
+SUFFIXES = {
+    RAW: "3fr arw cr2 cr3 crw dcr dng erf gpr iiq kdc mef mos mrw nef nrw orf pef raf raw rw2 rwl sr2 srf srw x3f",
+    OTHER_FORMATS: "heic heif hif jxl jp2 j2k jxr psd xcf svg eps dcm exr hdr tga pcx qoi fits",
+    PLACEHOLDERS: "icloud nextcloud owncloud cloud",
+    VIDEOS: "mov mp4 m4v avi mkv webm mts 3gp mpg wmv",
+    ARCHIVES: "zip tm tar tgz tbz2 txz rar 7z",
+    NO_PICTURES: "json txt cls xml xmp aae csv thm",  # one beside each picture: not worth opening
+}
+BY_SUFFIX = {suffix: reason for reason, suffixes in SUFFIXES.items() for suffix in suffixes.split()}
+SIGNATURES = {
+    RAW: rb".{4}ftypcrx |FUJIFILMCCD|IIR[OS]|MMOR|IIU\0|II\*\0.{4}CR",
+    OTHER_FORMATS: rb".{4}ftyp(he[iv].|m[is]f1)|\xff\x0a|\0\0\0\x0c(JXL |jP  )|8BPS|.{128}DICM",
+    PLACEHOLDERS: rb"version https://git-lfs|/annex/objects/",
+    VIDEOS: rb".{4}ftyp",
+}
+
+
+def is_picture(name: str) -> bool:
+    """Whether a file is called like a picture that can be read."""
+    stem, _, end = name.rstrip("/").rpartition("/")[2].rpartition(".")
+    return bool(stem) and f".{end.lower()}" in PICTURE_SUFFIXES
+
+
+def why_left_out(name: str, read: Callable[[str, int], bytes]) -> str:
+    """The reason, or "" for a picture. read: gives so many of a file's first bytes.
+
+    A file that is called like a picture is not opened: if it is none, that shows when it is decoded.
+    """
+    if is_picture(name):
+        return ""
+    named = BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
+    if named in (NO_PICTURES, PLACEHOLDERS):
+        return named
+    try:
+        head = read(name, HEAD_BYTES)
+    except DataError:
+        return CLOSED
+    if READABLE.match(head) and not (named and head.startswith((b"II", b"MM"))):
+        return ""
+    return named or by_signature(head) or (ARCHIVES if name.lower().endswith(ARCHIVE_SUFFIXES) else NO_PICTURES)
+
+
+def by_signature(head: bytes) -> str:
+    """Why a file that begins so cannot be read as a picture; "" where its beginning does not say."""
+    found = (reason for reason, signature in SIGNATURES.items() if re.match(signature, head, re.DOTALL))
+    return "" if READABLE.match(head) else next(found, "")
+
+
+def why_hidden(name: str) -> str:
+    """The reason for a hidden file. iCloud leaves .IMG_1.jpg.icloud in place of a photo that it has moved."""
+    return PLACEHOLDERS if name.endswith(".icloud") and "/._" not in f"/{name}" else HIDDEN

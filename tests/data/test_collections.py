@@ -1,0 +1,255 @@
+"""Photo collections as people have them: the right classes, and every file either read or left out for one reason."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import random
+import zlib
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from PIL import Image
+from written_files import tarred, write, zipped
+
+from gossip.cli import cli
+from gossip.data.chunks import damaged_chunks
+from gossip.data.sources.account import HIDDEN, NO_PICTURES, Account, account_in
+from gossip.data.sources.opening import is_own_data, open_source, stamp
+from gossip.data.sources.picture_files import CLOSED, OTHER_FORMATS, PLACEHOLDERS, RAW, VIDEOS
+from gossip.data.sources.preparing import DEFAULTS, plan, prepare
+from gossip.data.store import load_dataset
+from gossip.errors import DataError
+
+EACH = 6
+BOTH = {"lotus": EACH, "rose": EACH}
+
+
+def photo(seed: str, side: int = 8, kind: str = "PNG") -> bytes:
+    pixels = np.random.default_rng(zlib.crc32(seed.encode())).integers(0, 256, (4, 4, 3), np.uint8)
+    Image.fromarray(pixels).resize((side, side)).save(stream := io.BytesIO(), kind)
+    return stream.getvalue()
+
+
+def filled(folders: str, count: int = EACH) -> dict[str, bytes]:
+    """Different photos in each of these folders. A * stands for lotus, and for rose."""
+    paths = (each.replace("*", name) for each in folders.split(", ") for name in BOTH)
+    return {f"{path}/IMG_{number}.png": photo(f"{path}{number}") for path in paths for number in range(count)}
+
+
+def classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> dict[str, int]:
+    source = open_source(path, label, known)
+    reasons(source.odd.account(len(source.items)))
+    return Counter(item.label for item in source.items)
+
+
+def reasons(account: Account) -> dict[str, int]:
+    assert account.found == account.read + sum(each.count for each in account.left_out) and account.classes_from
+    return {each.reason: each.count for each in account.left_out}
+
+
+def account_of(path: Path) -> Account:
+    recipe = prepare(plan(open_source(path), DEFAULTS), out := path.with_name(f"{path.name}-out"), "test")
+    assert account_in(out).read == recipe.train_samples + recipe.test_samples
+    return account_in(out)
+
+
+LITTER = {
+    "lotus/saved": photo("a", kind="JPEG"),
+    "lotus/b.jpg_large": photo("b", kind="JPEG"),
+    "lotus/converted.heic": photo("c", kind="JPEG"),
+    "bee/1.NEF": photo("its thumbnail", kind="TIFF"),
+    "bee/2": b"\0\0\0\x18ftypcrx ",
+    "rose/3.jxl": b"\xff\x0a",
+    "rose/renamed.jpg": b"\0\0\0\x18ftypheic",
+    "rose/.4.jpg.icloud": b"bplist00",
+    "rose/5.jpg": b"version https://git-lfs",
+    "rose/IMG_1.MOV": b"x",
+    "rose/IMG_1.AAE": b"<?xml",
+    "rose/@eaDir/IMG_1.png/THUMB.jpg": photo("d"),
+    "#recycle/rose/6.png": photo("e"),
+}
+
+
+def test_files_are_recognised_by_content_and_look_prints_the_account(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+    root = write(tmp_path / "in", filled("*") | LITTER)
+    (root / "tulip").mkdir()
+    for _ in ("prepared", "cached"):
+        said = CliRunner().invoke(cli, ["data", "look", "in", "--json"]).stdout
+        told = json.loads(said.splitlines()[-1])["files"]
+        left_out = {each["reason"]: each["count"] for each in told["left_out"]}
+        assert left_out == {RAW: 2, OTHER_FORMATS: 2, PLACEHOLDERS: 2, VIDEOS: 1, NO_PICTURES: 1, HIDDEN: 2}
+        assert "25 files found, 15 read, 10 left out" in said and "not classes: 2 (bee, tulip)" in said
+    before = stamp(root)
+    assert stamp(write(root, {".DS_Store": b""})) == before != stamp(write(root, {"rose/.9.jpg.icloud": b""}))
+
+
+@pytest.mark.parametrize(
+    ("folders", "times", "held_out"),
+    [
+        ("phone/*, camera/*", 2, 0),
+        ("Anna's iPhone/*, ben/*", 2, 0),
+        ("*/phone, */camera", 2, 0),
+        ("2023/lotus, 2024/rose", 1, 0),
+        ("2023/May/*, 2024/June/*", 2, 0),
+        ("2023/05/*, 2024/06/*, 2024/07/*", 3, 0),
+        ("*/plant 1, */plant 2", 2, 0),
+        ("*, */close-ups", 2, 0),
+        ("*, from grandma/*", 2, 0),
+        ("*, test/*", 2, 1),
+        ("train/*, valid/*, extra/*, examples", 3, 1),
+        ("train/*, test", 1, 0),
+        ("train/*, test/Lotus, test/roses", 2, 1),
+        ("train/phone/*, train/camera/*, test/*", 3, 1),
+        ("phone/train/*, phone/test/*, camera/*", 3, 1),
+        ("*, Trash, Recently Deleted/*, */thumbnails", 1, 0),
+        ("*, DCIM/100APPLE, 2024, unsorted", 1, 0),
+        ("*, 2023/05, 2024/06", 1, 0),
+        ("Google Photos/*, Google Photos/Photos from 2025, Google Photos/Archive, Google Photos/Bin", 1, 0),
+        ("*/images, */masks", 1, 0),
+        ("trash/*", 1, 0),
+        ("*-samples", 1, 0),
+    ],
+)
+def test_folders_that_are_not_classes(tmp_path: Path, folders: str, times: int, held_out: int) -> None:
+    root = write(tmp_path, filled(folders))
+    assert classes(root) == classes(root, known=(*BOTH,)) == dict.fromkeys(BOTH, times * EACH)
+    assert sum(bool(item.is_held_out) for item in open_source(root).items) == 2 * EACH * held_out
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "glass, glasses, paper, trash",
+        "camera, phone, cup, train",
+        "phone, no phone",
+        "500, 1000, 2000",
+        "Class 1, Class 2",
+        "folder, photo, cup",
+        "chess set 1, lego set 2",
+        "flowers/lotus, flowers/rose, insects/ant, insects/bee",
+        "2023/0, 2023/1, 2024/0, 2024/1",
+    ],
+)
+def test_classes_that_resemble_other_folders(tmp_path: Path, folders: str) -> None:
+    source = open_source(write(tmp_path, filled(folders)))
+    assert {*source.classes} == {each.rpartition("/")[2] for each in folders.split(", ")} and not source.odd.lines()
+
+
+def test_two_possible_levels_are_settled_by_the_option_or_by_the_swarm(tmp_path: Path) -> None:
+    root = write(tmp_path, filled("anna/*, ben/*"))
+    with pytest.raises(DataError, match="--label folder:1 for anna, ben, or --label folder:2 for the subfolders lotus"):
+        open_source(root)
+    assert classes(root, "folder:2") == classes(root, "folder:-1") == classes(root, known=("lotus", "bee"))
+    assert [*classes(root, "folder:1")] == ["anna", "ben"] and classes(root, "folder:1+2")["ben rose"] == EACH
+    for wrong in ("folder:3", "species"):
+        with pytest.raises(DataError, match=f"--label {wrong}"):
+            open_source(root, wrong)
+
+
+@pytest.mark.parametrize(
+    ("folders", "count"),
+    [
+        ("2023, 2024", 6),
+        ("2023/05, 2024/06", 6),
+        ("phone, camera", 6),
+        ("100APPLE, 101APPLE", 6),
+        ("a, b, c, d, e, f", 2),
+    ],
+)
+def test_folders_without_classes_need_a_table_or_the_option(tmp_path: Path, folders: str, count: int) -> None:
+    root = write(tmp_path, files := filled(folders, count))
+    with pytest.raises(DataError, match="if they are classes: --label folder:1"):
+        open_source(root)
+    assert len(classes(root, "folder:1")) == len(folders.split(", "))
+    rows = "".join(f"{name},{[*BOTH][number % 2]}\n" for number, name in enumerate(files))
+    assert classes(write(root, {"labels.csv": f"file,label\n{rows}".encode()})) == BOTH
+    assert open_source(root).odd.classes_from == "the column label of labels.csv, because of its name"
+
+
+@pytest.mark.parametrize("folders", ["lotus/2023, lotus/2024", "phone/lotus, camera/lotus", "lotus/pond, lotus/park"])
+def test_a_member_with_one_class(tmp_path: Path, folders: str) -> None:
+    assert classes(write(tmp_path, filled(f"{folders}, Trash")), known=(*BOTH,)) == {"lotus": 2 * EACH}
+
+
+def test_teachable_machine_and_archives_in_archives(tmp_path: Path) -> None:
+    project = {f"{name}-!-{n}.jpg": photo(f"{name}{n}") for name in ("Class 1", "on/off") for n in range(EACH)}
+    path = write(tmp_path, {"project.tm": zipped(project | {"manifest.json": b"{}"})}) / "project.tm"
+    assert is_own_data(path) and classes(path) == classes(tmp_path) == {"Class 1": EACH, "on/off": EACH}
+    samples = {f"{name}-samples.zip": zipped({f"{n}.jpg": photo(f"{name}{n}") for n in range(EACH)}) for name in BOTH}
+    assert classes(write(tmp_path / "samples", samples | {"sheet.png": photo("")})) == BOTH
+    assert classes(write(tmp_path, {"all.zip": zipped(samples)}) / "all.zip") == BOTH
+    assert classes(tarred(tmp_path / "all.tar", "w", samples)) == BOTH
+
+
+def test_tables_of_labels(tmp_path: Path) -> None:
+    """One without rows is named. Roboflow's for a small split may lack a class."""
+    with pytest.raises(DataError, match=r"labels\.csv has no rows"):
+        open_source(write(tmp_path / "empty", filled("images") | {"labels.csv": b"file,label\n"}))
+    rows = "filename, bee, lotus, rose\n" + "".join(f"IMG_{n}.png, 0, {n % 2}, {1 - n % 2}\n" for n in range(EACH))
+    tables = {f"{part}/_classes.csv": rows.encode() for part in ("train", "valid")}
+    assert classes(write(tmp_path / "roboflow", filled("train, valid") | tables)) == BOTH
+    assert classes(write(tmp_path / "packed", {"images.zip": zipped(filled("train, valid"))} | tables)) == BOTH
+
+
+def test_links_and_pipes(tmp_path: Path) -> None:
+    root = write(tmp_path, filled("in/lotus, elsewhere")) / "in"
+    for link, target in {"rose": "../elsewhere", "best": "lotus", "up": "..", "lotus/gone.jpg": "nowhere"}.items():
+        (root / link).symlink_to(target)
+    os.mkfifo(root / "lotus/pipe.jpg")
+    assert classes(root) == BOTH and reasons(account_of(root)) == {CLOSED: 2}
+
+
+def test_identical_files(tmp_path: Path) -> None:
+    files = filled("*")
+    albums = {f"{album}/{n}.png": each for album in ("Garden", "Prints") for n, each in enumerate(files.values())}
+    assert classes(write(tmp_path / "albums", files | albums)) == BOTH
+    twice = {name.replace("lotus", "lotus copy"): content for name, content in files.items()}
+    assert classes(write(tmp_path / "twice", files | twice)) == BOTH
+    some = {"rose/misfiled.png": files["lotus/IMG_0.png"], "rose/IMG_1 (1).png": files["rose/IMG_1.png"]}
+    found = reasons(account_of(write(tmp_path / "some", files | some)))
+    assert found == {"identical pictures in different classes": 2, "copies of other pictures": 1}
+    split = filled("train/*, test/*")
+    source = open_source(write(tmp_path / "split", split | {"train/rose/9.png": split["test/rose/IMG_0.png"]}))
+    assert {item.name for item in source.items} == {*split} and "in both" in source.odd.lines()[0]
+
+
+def test_a_copy_that_was_saved_again_does_not_test_the_model(tmp_path: Path) -> None:
+    seeds = [f"{name}/{number}" for name in BOTH for number in range(20)]
+    files = {f"{seed}.png": photo(seed, 48) for seed in seeds}
+    files |= {f"{seed}.jpg": photo(seed, 40, "JPEG") for seed in seeds[::2]}
+    source = open_source(write(tmp_path / "in", files | {"rose/misfiled.jpg": photo("lotus/1", 40, "JPEG")}))
+    planned, out = plan(source, DEFAULTS), tmp_path / "out"
+    dataset = load_dataset(prepare(planned, out, "test"), str(out))
+    trained = {source.items[n].name for part, lot in planned.lots if part == "train" for n in lot}
+    seen = {name[:-4] for name in trained}
+    assert {*dataset.test_names} == {item.name for item in source.items if item.name[:-4] not in seen}
+    assert [[*BOTH][label] for label in dataset.test_labels] == [name.split("/")[0] for name in dataset.test_names]
+    assert reasons(account_in(out)) and not [*damaged_chunks(out)]
+    assert source.odd.counts()["pictures that look the same and have different classes"] == 1
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_found_is_read_plus_left_out(tmp_path: Path, seed: int) -> None:
+    """In random collections, as folders and as archives, labelled by folders and by tables."""
+    rng = random.Random(seed)
+    files = filled("*", 12) | dict(rng.sample([*LITTER.items()], 8))
+    for number in range(10):
+        folder = rng.choice(["", "lotus/", "rose/more/", "Trash/", "2024/", ".cache/", "phone/rose/"])
+        files[f"{folder}{number}{rng.choice(['.jpg', '', '.bak'])}"] = rng.choice([photo(f"{number % 6}"), b""])
+    if seed % 2:
+        rows = (f"{name},{rng.choice([*BOTH, *BOTH, ''])}\n" for name in [*files, *rng.sample([*files], 5)][3:])
+        files["metadata.csv"] = f"file_name,label\n{''.join(rows)}".encode()
+    write(tmp_path, {"in.zip": zipped(files)})
+    account = account_of(
+        [write(tmp_path / "in", files), tmp_path / "in.zip", tarred(tmp_path / "t", "w", files)][seed % 3]
+    )
+    assert reasons(account) and account.found == len(files)
