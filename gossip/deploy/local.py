@@ -297,6 +297,9 @@ class Launcher:
             case "ticket":  # the newest member's names earlier members too, so it works even if some of them are gone
                 self.ticket = event["ticket"]
                 return
+            case "notice":
+                self.console.note(f"{child.name}: {event['line']}")
+                return
             case "ready":
                 child.is_ready = True
             case "command" if event["sequence"] > self._command:
