@@ -33,7 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
         suppress_health_check=[hypothesis.HealthCheck.too_slow],
     )
     hypothesis.settings.load_profile("gossip")
-    # Photos are trained on as pixels, whatever this machine has downloaded. tests/backbones has tests that undo this.
+    # No test downloads weights by accident. tests/backbones has tests that undo this.
     os.environ["HF_HUB_OFFLINE"] = "1"
 
 

@@ -29,7 +29,7 @@ def floors() -> list[str]:
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
     wanted = [line for line in lines if line and not line.startswith("#")] + project["optional-dependencies"]["board"]
-    assert all(re.fullmatch(r'[a-z0-9]+>=[0-9.]+(; python_version < "[0-9.]+")?', each) for each in wanted)
+    assert all(re.fullmatch(r'[a-z0-9-]+>=[0-9.]+(; python_version < "[0-9.]+")?', each) for each in wanted)
     return [each.replace(">=", "==") for each in wanted]
 
 

@@ -1,63 +1,68 @@
-"""The Hugging Face hub: its environment variables, the layout of its cache, and the download of one file.
+"""Downloads a backbone's weights with huggingface_hub, explains its errors, and looks into its caches.
 
-The variables mean what they mean to the package huggingface_hub:
-https://huggingface.co/docs/huggingface_hub/package_reference/environment_variables. No token is sent, because all
-backbones are public, and nothing is written to the hub's cache.
+The package is imported only for a download. Its environment variables apply:
+https://huggingface.co/docs/huggingface_hub/package_reference/environment_variables.
 """
 
 from __future__ import annotations
 
-import http.client
 import os
+import queue
 import re
+import ssl
 import threading
-import urllib.request
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
+from urllib.request import proxy_bypass
 
 from gossip.backbones.catalog import Backbone
-from gossip.data.download import NETWORK_TIMEOUT_S, WAIT, DownloadError, Progress, download
-from gossip.data.recipes import RecipeFile
-from gossip.util.web import WebClient
+from gossip.errors import DataError, cause
+from gossip.util.web import proxy_for
 
 FILE = "model.safetensors"
 PUBLIC_HUB = "https://huggingface.co"
 TRUE = ("1", "ON", "YES", "TRUE")  # in any case; every other value is false
 # Variables that name a cache. The last three are those of older versions of huggingface_hub and transformers.
 CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE")
-ANSWER_TIMEOUT_S = 8.0  # for the hub's first answer; a resolver takes 5 s to give up on its first name server
-READ_TIMEOUT_S_MAX = 3600.0
+# Constants of huggingface_hub during our downloads. Its Xet client writes to the home folder, which a service may not.
+SETTINGS = {"HF_HUB_DISABLE_TELEMETRY": True, "HF_HUB_DISABLE_XET": True, "HF_HUB_OFFLINE": False}
 
 
-def switched_off_by() -> str:
-    """The variable that forbids requests to the hub; "" if none does."""
-    name = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
-    return name if os.environ.get(name, "").upper() in TRUE else ""
+class HubError(DataError):
+    """A download has failed. reason: a clause, such as "huggingface.co cannot be reached". remedy: an instruction."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(reason, remedy)
+        self.reason, self.remedy = reason, remedy
 
 
 def endpoint() -> str:
-    """The URL of the hub or its mirror, without a final slash; "" if HF_ENDPOINT is not such a URL."""
+    """The URL of the hub or its mirror, without a final slash. Raises HubError if it is switched off or malformed."""
+    offline = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
+    if os.environ.get(offline, "").upper() in TRUE:
+        raise HubError(f"{offline} is set", f"unset {offline}")
     text = os.environ.get("HF_ENDPOINT", "").strip().rstrip("/") or PUBLIC_HUB
     is_url = re.fullmatch(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d{1,5})?(/\S*)?", text, re.IGNORECASE | re.ASCII)
     with suppress(ValueError):  # a malformed IPv6 address, or a port above 65535
         if is_url and urlsplit(text).port != 0:
             return text
-    return ""
+    raise HubError("HF_ENDPOINT is malformed", "set it to https://HOST[:PORT][/PATH]")
 
 
-def url_of(backbone: Backbone, hub: str = PUBLIC_HUB, revision: str = "") -> str:
-    """Of the file with the weights, by default in the pinned revision."""
-    return f"{hub}/{backbone.repository}/resolve/{revision or backbone.revision}/{FILE}"
+def url_of(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
+    """Of the file with the weights, in the pinned revision."""
+    return f"{hub}/{backbone.repository}/resolve/{backbone.revision}/{FILE}"
 
 
 def cache_folders() -> list[Path]:
-    """The caches that the environment names, also those that another variable overrides; else the default one."""
+    """The caches that the environment names, also those that another variable overrides, and the default one."""
     homes = (("HF_HOME", "hub"), ("XDG_CACHE_HOME", "huggingface/hub"))
     texts = [os.environ[name] for name in CACHES if os.environ.get(name)]
     texts += [f"{os.environ[name]}/{below}" for name, below in homes if os.environ.get(name)]
     folders = []
-    for text in texts or ["~/.cache/huggingface/hub"]:
+    for text in [*texts, "~/.cache/huggingface/hub"]:
         with suppress(RuntimeError):  # the user has no home folder
             folders.append(Path(os.path.expandvars(text)).expanduser())
     return folders
@@ -76,47 +81,111 @@ def files_in(folder: Path, backbone: Backbone) -> list[Path]:
     return found
 
 
-def wait_for_answer(hub: str) -> None:
-    """Raises DownloadError if the hub is silent for ANSWER_TIMEOUT_S. Any other problem is left to the download.
+def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[], object]) -> Path:
+    """The file that the hub sends, in `folder` and not verified. Raises HubError, and OSError if it cannot be written.
 
-    Behind a firewall that drops packets, a download would wait for each of the hub's addresses in turn, for minutes.
+    on_answer: called once the hub has answered. huggingface_hub shows progress, retries, and waits out rate limits.
+    """
+    token = os.environ.get("HF_TOKEN", "").strip() or False  # never a stored one: all backbones are public
+    try:
+        from huggingface_hub import hf_hub_download
+
+        with _settings():
+            # Some mirrors have only the branch main, which is as good if the checksum is the same.
+            revision = "main" if _status_of(url_of(backbone, hub), token) in (400, 403, 404) else backbone.revision
+            on_answer()
+            return Path(
+                hf_hub_download(
+                    backbone.repository,
+                    FILE,
+                    revision=revision,
+                    endpoint=hub,
+                    token=token,
+                    local_dir=folder,
+                    cache_dir=folder,  # a copy in the usual cache has failed the checksum
+                )
+            )
+    except Exception as error:  # each major version of huggingface_hub raises those of another HTTP library
+        if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | ConnectionError):
+            raise
+        raise _explained(error, hub) from error
+
+
+@contextmanager
+def _settings() -> Iterator[None]:
+    """Apply SETTINGS. The user's program may use huggingface_hub too, so its own come back afterwards."""
+    from huggingface_hub import constants
+
+    before = {name: getattr(constants, name, None) for name in SETTINGS}
+    vars(constants).update(SETTINGS)
+    try:
+        yield
+    finally:
+        vars(constants).update(before)
+
+
+def _status_of(url: str, token: str | bool) -> int:
+    """The HTTP status of one HEAD request. Without an answer, raises TimeoutError or the HTTP library's error.
+
+    Behind a firewall that drops packets, a download would try each of the hub's addresses six times, for a minute each.
     The request runs in a thread, because a socket's timeout covers neither all addresses nor the lookup of the name.
     """
-    web = WebClient()
+    from huggingface_hub import constants, get_hf_file_metadata
+
+    timeout_s = max(constants.HF_HUB_ETAG_TIMEOUT, constants.HF_HUB_DOWNLOAD_TIMEOUT)
+    answers = queue.SimpleQueue[int | Exception]()
 
     def ask() -> None:
-        request = urllib.request.Request(f"{hub}/", headers={"User-Agent": "gossip-sgd"}, method="HEAD")
-        with suppress(OSError, ValueError, http.client.HTTPException):
-            web.open(request, 2 * ANSWER_TIMEOUT_S).close()
+        try:
+            get_hf_file_metadata(url, token=token, timeout=timeout_s)
+            answers.put(200)
+        except Exception as error:
+            answers.put(_status_in(error) or error)
 
-    thread = threading.Thread(target=ask, name="hub", daemon=True)
-    thread.start()
-    thread.join(ANSWER_TIMEOUT_S)
-    if thread.is_alive():
-        silence = f"{urlsplit(hub).hostname}: no answer in {ANSWER_TIMEOUT_S:.0f} s{web.proxy_note}"
-        raise DownloadError(silence, "unreachable")
-
-
-def download_weights(backbone: Backbone, hub: str, part: Path, goal: Path, report: Progress) -> bytes:
-    """The verified content of the file; part, goal: as for `download`. Raises DownloadError.
-
-    Some mirrors have only the branch main. That is as good as the pinned revision if the checksum is the same.
-    """
-
-    def of(revision: str) -> bytes:
-        urls = (url_of(backbone, hub, revision),)
-        file = RecipeFile(role="manifest", name=backbone.name, bytes=backbone.bytes, sha256=backbone.sha256, urls=urls)
-        return download(file, part, report, WAIT, goal=goal, timeout_s=_read_timeout_s())
-
+    threading.Thread(target=ask, name="hub", daemon=True).start()
     try:
-        return of(backbone.revision)
-    except DownloadError as error:
-        if error.failure != "refused":
-            raise
-    return of("main")
+        answer = answers.get(timeout=timeout_s)
+    except queue.Empty:
+        raise TimeoutError(f"no answer in {timeout_s:.0f} s") from None
+    if isinstance(answer, Exception):
+        raise answer
+    return answer
 
 
-def _read_timeout_s() -> float:
-    """HF_HUB_DOWNLOAD_TIMEOUT can raise it, for a mirror that fetches the whole file before it answers."""
-    text = os.environ.get("HF_HUB_DOWNLOAD_TIMEOUT", "")
-    return min(max(float(text) if text.isdecimal() else 0.0, NETWORK_TIMEOUT_S), READ_TIMEOUT_S_MAX)
+def _status_in(error: BaseException) -> int:
+    return getattr(getattr(error, "response", None), "status_code", 0)
+
+
+def _explained(error: BaseException, hub: str) -> HubError:
+    """The cause of a failed download, with the host that failed: the hub redirects downloads to other domains."""
+    chain, url = [error], urlsplit(hub)
+    while (inner := chain[-1].__cause__ or chain[-1].__context__) and inner not in chain:
+        chain.append(inner)
+    for each in reversed(chain):
+        with suppress(AttributeError, RuntimeError):  # it belongs to no request
+            url = urlsplit(str(each.request.url))  # type: ignore[attr-defined]
+    status, kinds = next(filter(None, map(_status_in, chain)), 0), " ".join(type(each).__name__ for each in chain)
+    detail = next((cause(each) for each in chain if isinstance(each, OSError) and each.errno), str(chain[-1]))
+    proxy = "" if proxy_bypass(url.netloc) else proxy_for(url.scheme)
+    if isinstance(error, ImportError):
+        return HubError(f"a package is missing ({error})", "run pip install huggingface-hub socksio")
+    if "InvalidURL" in kinds or "proxy URL" in str(error):  # the error's own text may quote a password
+        return HubError("a proxy variable is malformed", "set it to http://HOST:PORT or socks5://HOST:PORT")
+    host, access = url.hostname, "check the connection"
+    if host != urlsplit(hub).hostname:
+        host, access = f"{host}, to which {urlsplit(hub).hostname} redirects,", f"allow {host} in the firewall"
+    if status == 429:
+        what, remedy = "limits the rate of requests (HTTP 429)", "try again in five minutes, or set HF_TOKEN"
+    elif status == 511 or "FileMetadataError" in kinds:
+        what, remedy = "does not answer as a model hub does", "log in to this network, or check HF_ENDPOINT"
+    elif status:
+        remedies = {401: "check HF_TOKEN", 403: access, 404: "check HF_ENDPOINT"}
+        what, remedy = f"does not send them (HTTP {status})", remedies.get(status, "try again later")
+    elif "SSLCertVerificationError" in kinds:
+        what = f"has a certificate that this machine does not trust ({detail})"
+        remedy = "set SSL_CERT_FILE to your network's certificates"
+    elif re.search("Connect(ion)?Error|ProxyError|Timeout", kinds):
+        what, remedy = f"cannot be reached ({detail})", access
+    else:
+        what, remedy = f"broke off the download ({detail.partition(os.linesep)[0]})", "run the command again"
+    return HubError(f"{host} {what}{proxy and f'; the request went through {proxy}'}", remedy)

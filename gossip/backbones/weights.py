@@ -13,6 +13,7 @@ import json
 import os
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -25,27 +26,18 @@ from numpy.typing import NDArray
 from gossip.backbones import hub
 from gossip.backbones.catalog import BACKBONES, NONE, Backbone, find_backbone
 from gossip.backbones.hub import FILE
-from gossip.data.download import DownloadError, progress_bar
 from gossip.data.store import NOWHERE, cache_folder, spare_folder
 from gossip.errors import DataError, SpecError, cause
 from gossip.util.atomic_files import write_atomically
 
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+UNFINISHED = f".download-{os.uname().nodename}-"  # a download's folder; on NFS, a lock may hold for one machine only
 # Checksum -> a file that the user has named, and that could not be copied to the cache.
 _UNCOPIED: dict[str, Path] = {}
 
 
 class WeightsError(DataError):
-    """A backbone's weights are not on this machine, and cannot be downloaded.
-
-    reason: a short clause, such as "huggingface.co cannot be reached". is_offline: the hub is switched off, cannot be
-    reached or does not offer the file; False for a full disk, and for a download that broke off or was altered.
-    """
-
-    def __init__(self, text: str, reason: str = "", is_offline: bool = False) -> None:
-        super().__init__(text)
-        self.reason = reason
-        self.is_offline = is_offline
+    """A backbone's weights are not on this machine, and cannot be downloaded."""
 
 
 class _Found(NamedTuple):
@@ -209,28 +201,17 @@ def _keep(backbone: Backbone, content: bytes) -> Path:
 def _obtain(backbone: Backbone) -> _Found:
     if found := _first_intact(_local_files(backbone), backbone):
         return found
-    if variable := hub.switched_off_by():
-        raise _missing(backbone, f"{variable} is set", f"unset {variable}", is_offline=True)
-    if not (endpoint := hub.endpoint()):
-        raise _missing(backbone, "HF_ENDPOINT is malformed", "set it to https://HOST[:PORT][/PATH]", is_offline=False)
     try:
-        hub.wait_for_answer(endpoint)
-        goal = _goal_with_room(backbone)
+        endpoint, goal = hub.endpoint(), _goal_with_room(backbone)
         with _alone_in(goal.parent):
             return _first_intact(_goals(backbone), backbone) or _download(backbone, endpoint, goal)
-    except DownloadError as error:
-        raise _failed(backbone, urlsplit(endpoint).hostname or "", error) from error
+    except hub.HubError as error:
+        raise _missing(backbone, error) from error
     except OSError as error:
-        reason = f"{cache_folder()} cannot be written ({cause(error)})"
         raise WeightsError(
-            f"the weights of {backbone.name} need {_megabytes(backbone)}, but {reason}; make room, or choose another "
-            "folder with export GOSSIP_CACHE=FOLDER",
-            reason,
+            f"the weights of {backbone.name} need {_megabytes(backbone)}, but {cache_folder()} cannot be written "
+            f"({cause(error)}); make room, or choose another folder with export GOSSIP_CACHE=FOLDER"
         ) from error
-
-
-def _part_of(goal: Path) -> Path:
-    return goal.with_suffix(".part")
 
 
 def _goal_with_room(backbone: Backbone) -> Path:
@@ -242,7 +223,7 @@ def _goal_with_room(backbone: Backbone) -> Path:
             if not os.access(goal.parent, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES))
             disk = shutil.disk_usage(goal.parent)  # some network file systems report a total of 0
-            if disk.total and disk.free + (_size(_part_of(goal)) or 0) < backbone.bytes:
+            if disk.total and disk.free < backbone.bytes:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             return goal
         except OSError as error:
@@ -262,27 +243,21 @@ def _alone_in(folder: Path) -> Iterator[None]:
             except BlockingIOError:
                 print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
+            for left in folder.glob(f"{UNFINISHED}*"):  # by a process of this machine that was killed
+                shutil.rmtree(left, ignore_errors=True)
         yield
 
 
 def _download(backbone: Backbone, endpoint: str, goal: Path) -> _Found:
-    """Raises DownloadError, and OSError if the file can be kept nowhere."""
-    is_announced = False
-    with progress_bar() as bar:
-
-        def report(name: str, done: int, total: int) -> None:
-            nonlocal is_announced
-            if not is_announced:  # only now, so that a machine without a network prints nothing but the error
-                is_announced = True
-                when = f"again, because {goal} is damaged" if goal.exists() else f"once, to {goal.parent}"
-                what = f"the weights of {name} ({_megabytes(backbone)}, {backbone.licence})"
-                print(f"downloading {what} from {urlsplit(endpoint).hostname} {when}", file=sys.stderr)
-            bar(name, done, total)
-
-        content = hub.download_weights(backbone, endpoint, _part_of(goal), goal, report)
-    found = _first_intact([goal], backbone) or _Found(_keep(backbone, content), content)
-    with suppress(OSError):
-        _part_of(goal).unlink()  # left where the disk became full
+    """Raises HubError, and OSError if the file cannot be written."""
+    host = urlsplit(endpoint).hostname
+    when = f"again, because {goal} is damaged" if goal.exists() else f"once, to {goal.parent}"
+    line = f"downloading the weights of {backbone.name} ({_megabytes(backbone)}, {backbone.licence}) from {host} {when}"
+    with tempfile.TemporaryDirectory(prefix=UNFINISHED, dir=goal.parent, ignore_cleanup_errors=True) as folder:
+        path = hub.download(backbone, endpoint, Path(folder), lambda: print(line, file=sys.stderr))
+        if not (found := _first_intact([path], backbone)):
+            raise hub.HubError(f"{host} sent a truncated or altered file", "run the command again")
+        found = _Found(path.replace(goal), found.content)
     if found.path != cache_file(backbone):
         print(
             f"{cache_folder()} cannot be written, so the weights are kept in {found.path.parent}, until that is "
@@ -292,17 +267,7 @@ def _download(backbone: Backbone, endpoint: str, goal: Path) -> _Found:
     return found
 
 
-def _failed(backbone: Backbone, host: str, error: DownloadError) -> WeightsError:
-    reason, remedy, is_offline = {
-        "unreachable": (f"{host} cannot be reached", "check the connection", True),
-        "refused": (f"{host} does not send them", "try again later, or set HF_ENDPOINT to a mirror", True),
-        "interrupted": (f"the download from {host} broke off", "run the command again", False),
-        "different": (f"{host} sent a truncated or altered file", "run the command again", False),
-    }[error.failure]
-    return _missing(backbone, reason, remedy, is_offline=is_offline, detail=str(error).removeprefix(f"{host}: "))
-
-
-def _missing(backbone: Backbone, reason: str, remedy: str, *, is_offline: bool, detail: str = "") -> WeightsError:
+def _missing(backbone: Backbone, error: hub.HubError) -> WeightsError:
     """The error, with a way that needs no network and works for every command."""
     path = cache_file(backbone)
     state = "are not on this machine"
@@ -310,11 +275,9 @@ def _missing(backbone: Backbone, reason: str, remedy: str, *, is_offline: bool, 
         state = f"in {path} {'are damaged' if os.access(path, os.R_OK) else 'cannot be read'}"
     folder = "$GOSSIP_CACHE/backbones" if cache_folder() == NOWHERE else path.parent
     return WeightsError(
-        f"the weights of {backbone.name} {state}, and {reason}{detail and f' ({detail})'}; {remedy}, or download "
+        f"the weights of {backbone.name} {state}, and {error.reason}; {error.remedy}, or download "
         f"{hub.url_of(backbone)} elsewhere and copy it into {folder} (gossip train and gossip node also take "
-        "--backbone FOLDER)",
-        reason,
-        is_offline,
+        "--backbone FOLDER)"
     )
 
 

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import BinaryIO
 from urllib.parse import urlsplit
 
 from gossip.data.finding import recognise
@@ -43,16 +43,9 @@ BROKEN = "the connection broke"
 LOGIN = "a web page instead of the file: does this network want you to log in first?"
 LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal
 
-Failure = Literal["unreachable", "refused", "interrupted", "different"]
-"""No connection; an error or a web page instead of the file; only a part arrived; the content is not the expected."""
-
 
 class DownloadError(DataError):
-    """A download has failed. failure: how, at the last url."""
-
-    def __init__(self, text: str, failure: Failure = "refused") -> None:
-        super().__init__(text)
-        self.failure = failure
+    """A download has failed."""
 
 
 class Part:
@@ -94,11 +87,6 @@ class Part:
         if self._file:
             self._file.truncate(0)
 
-    def rename(self, goal: Path) -> None:
-        """Give the complete file its final name. It stays where it is if that fails."""
-        with suppress(OSError):
-            self._path.replace(goal)
-
     def close(self) -> None:
         """Keep the file for the next attempt. An empty one is deleted, with the folders that were made for it."""
         if self._file is None:
@@ -112,43 +100,29 @@ class Part:
         self._file = None
 
 
-def download(
-    file: RecipeFile,
-    path: Path,
-    report: Progress,
-    pause: Callable[[float], object] = WAIT,
-    *,
-    goal: Path | None = None,
-    timeout_s: float = NETWORK_TIMEOUT_S,
-) -> bytes:
+def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = WAIT) -> bytes:
     """Download a file from the first of its urls that has it, and return its verified content.
 
-    path: holds the part that has arrived until the file is complete. pause: waits for so many seconds. goal: the
-    complete file is renamed to this, if it is on the disk; the caller has to check. timeout_s: for one connect or read.
+    path: holds the part that has arrived until the file is complete. pause: waits for so many seconds.
     Raises DownloadError: what was wrong with each url.
     """
     part, complaints = Part(path), []
-    failure: Failure = "refused"
     try:
         for url in file.urls:
             host: str | None = url
             web = WebClient()
             try:
                 host = urlsplit(url).hostname
-                content = _fetch(web, url, file, part, report, pause, timeout_s)
-                if goal and part.is_kept and len(part.content) == len(content):
-                    part.rename(goal)
-                else:
-                    part.clear()
+                content = _fetch(web, url, file, part, report, pause)
+                part.clear()
                 return content
             except (DownloadError, ValueError) as error:  # ValueError: the url is malformed
-                failure = error.failure if isinstance(error, DownloadError) else "unreachable"
                 complaints.append(f"{host}: {error}{web.proxy_note}")
         if part.content and part.is_kept:
             complaints.append(
                 f"{_share(len(part.content), file.bytes)} have arrived, and the next try goes on from there"
             )
-        raise DownloadError("; ".join(complaints), failure)
+        raise DownloadError("; ".join(complaints))
     finally:
         part.close()
 
@@ -185,13 +159,7 @@ def _progress_lines() -> Progress:
 
 
 def _fetch(
-    web: WebClient,
-    url: str,
-    file: RecipeFile,
-    part: Part,
-    report: Progress,
-    pause: Callable[[float], object],
-    timeout_s: float,
+    web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
 ) -> bytes:
     """Download a file from one url. Temporary errors are retried; raises DownloadError for others, or too many."""
     began = furthest = len(part.content)
@@ -199,7 +167,7 @@ def _fetch(
     while True:
         is_continued, asked_s = bool(part.content), 0.0
         try:
-            is_all = _receive(web, url, file, part, report, timeout_s)
+            is_all = _receive(web, url, file, part, report)
             known = recognise(part.content, file.contents)
             if known is not None:
                 return bytes(known)
@@ -208,24 +176,24 @@ def _fetch(
             reason = _difference(part.content, file)
             part.clear()
             if not is_continued:
-                raise DownloadError(reason, "different")
+                raise DownloadError(reason)
         except urllib.error.HTTPError as error:
             reason = LOGIN if error.code == 511 else f"{error.code} {error.reason}"
             if error.code not in BUSY:
-                raise DownloadError(reason, "refused") from error
+                raise DownloadError(reason) from error
             asked = error.headers.get("Retry-After", "")
             asked_s = float(asked) if asked.isdecimal() else 0.0
         except (OSError, http.client.HTTPException) as error:
             reason = _reason(error)
             is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == began
             if is_unreachable or isinstance(error, http.client.InvalidURL):
-                raise DownloadError(reason, "unreachable") from error
+                raise DownloadError(reason) from error
         if len(part.content) > furthest:
             furthest, pauses = len(part.content), iter(PAUSES_S)
         pause_s = next(pauses, None)
         if pause_s is None or asked_s > PAUSE_MAX_S:
             reason += ", again and again" if pause_s is None else f" for {asked_s:.0f} s"
-            raise DownloadError(reason, "interrupted" if furthest > began else "refused")
+            raise DownloadError(reason)
         pause_s = max(pause_s, asked_s)
         host = urlsplit(url).hostname
         again = f"at {_share(len(part.content), file.bytes)}; next try in {pause_s:.0f} s"
@@ -233,7 +201,7 @@ def _fetch(
         pause(pause_s)
 
 
-def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, timeout_s: float) -> bool:
+def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
     """Request the missing part once. Returns whether the file is complete after it.
 
     Raises OSError or HTTPException for a failed request, DownloadError where a web page came instead of the file.
@@ -242,7 +210,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
     if part.content:
         headers["Range"] = f"bytes={len(part.content)}-"
     try:
-        response = web.open(urllib.request.Request(url, headers=headers), timeout_s)
+        response = web.open(urllib.request.Request(url, headers=headers), NETWORK_TIMEOUT_S)
     except urllib.error.HTTPError as error:
         if error.code == 416 and part.content:  # Range Not Satisfiable: the file has no more bytes than we have
             return True
@@ -262,8 +230,8 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
                 raise ConnectionError("it sent a different part of the file from the one requested")
             size = int(sent[2] or file.bytes)
         else:
-            if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # weights begin with a 64-bit length
-                raise DownloadError(LOGIN, "refused")
+            if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # a binary file may begin with "<"
+                raise DownloadError(LOGIN)
             part.clear()
         while chunk and len(part.content) <= most:
             DOWNLOADED[file.name] += len(chunk)

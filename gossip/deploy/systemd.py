@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import re
 import shutil
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from gossip.backbones.hub import CACHES
 from gossip.data.store import cache_folder
 from gossip.deploy.doctor import memory_needed
 from gossip.errors import SpecError
@@ -26,8 +28,18 @@ from gossip.spec import load
 from gossip.util.web import proxy_for
 
 HEADROOM_BYTES = 512e6  # memory beyond training: compiling takes about 300 MB, once
-# Environment variables that the unit takes over from here.
-PASSED_ON = ("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "PYTHONPATH")
+# Environment variables that the unit takes over from here. All but HUB_SETTINGS are paths. HF_TOKEN is a secret.
+HUB_SETTINGS = (
+    "HF_ENDPOINT",
+    "HF_HUB_OFFLINE",
+    "TRANSFORMERS_OFFLINE",
+    "HF_HUB_ETAG_TIMEOUT",
+    "HF_HUB_DOWNLOAD_TIMEOUT",
+)
+PASSED_ON = (
+    *("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "PYTHONPATH"),
+    *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHES, *HUB_SETTINGS),
+)
 SYSCTLS = Path("/proc/sys")
 # Settings with which a user's systemd cannot apply PrivateUsers, nor what needs it. The first is Ubuntu 24.04's
 # default.
@@ -256,6 +268,8 @@ def install_warnings(*, is_sandboxed: bool = True) -> list[str]:
     found = []
     if shutil.which("systemctl") is None:
         found.append("systemctl was not found; without systemd, nothing starts this unit")
+    if "microsoft" in platform.release().lower():
+        found.append("services do not keep WSL running: this unit stops soon after its last terminal is closed")
     if is_sandboxed and (setting := _namespaces_forbidden_by()):
         found.append(f"the unit can read and write all your files: its file sandbox is left out, because {setting}")
     if proxy := proxy_for("https") or proxy_for("http"):
@@ -328,8 +342,13 @@ def command_line(*words: str) -> str:
 
 def passed_on(names: Iterable[str]) -> dict[str, str]:
     """Those of these variables that are set, with paths made absolute: the unit runs in another folder."""
-    given = {name: os.environ[name].split(os.pathsep) for name in names if os.environ.get(name)}
-    return {name: os.pathsep.join(str(Path(p).expanduser().absolute()) for p in paths) for name, paths in given.items()}
+    given = {name: os.environ[name] for name in names if os.environ.get(name)}
+    for name, value in given.items():
+        if name in HUB_SETTINGS:
+            given[name] = re.sub("//.*@", "//", value.strip())  # others may read the unit, so it gets no password
+        else:
+            given[name] = os.pathsep.join(str(Path(path).expanduser().absolute()) for path in value.split(os.pathsep))
+    return given
 
 
 def environment(variables: Mapping[str, str]) -> str:

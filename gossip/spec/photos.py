@@ -38,6 +38,7 @@ def choose(source: Source, wish: str = "") -> Choice:
     """The backbone for these data, with its weights on this machine. Raises GossipError.
 
     wish: a backbone's name, a folder with its weights, "none", or "" for the most accurate one that is fast enough.
+    The choice never depends on whether a download succeeds.
     """
     if wish:
         backbone = wished_backbone(wish)
@@ -56,13 +57,11 @@ def choose(source: Source, wish: str = "") -> Choice:
     try:
         weights.fetch(backbone)
     except weights.WeightsError as error:
-        if not error.is_offline:
-            raise
-        missing = f"{backbone.name} cannot be downloaded ({error.reason})"
-        if not (here := [each for each in known if weights.is_here(each)]):
-            return Choice(note=f"training from nothing, which is far less accurate on photos, because {missing}")
-        backbone, why = here[0], f"; {missing}"
-        weights.fetch(backbone)
+        ways = [
+            f"--backbone {each.name} is here already" for each in known if each != backbone and weights.is_here(each)
+        ]
+        ways.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
+        raise weights.WeightsError("; ".join([str(error), *ways])) from error
     return Choice(backbone, f"{_starts_from(backbone)}{why}; --backbone {NONE} trains from nothing")
 
 

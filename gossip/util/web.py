@@ -18,7 +18,7 @@ class WebClient:
     """urllib, except that this machine is reached without a proxy, and that a POST follows 307 and 308."""
 
     def __init__(self) -> None:
-        self._proxies = _Proxies()
+        self._proxies = _Proxies(_proxies())
         self._opener = urllib.request.build_opener(self._proxies, _Redirects())
 
     def open(self, request: urllib.request.Request, timeout_s: float) -> HTTPResponse:
@@ -35,13 +35,19 @@ class WebClient:
 
 def proxy_for(scheme: str) -> str:
     """The proxy for "http" or "https" in words, without its user and password; "" where none is set."""
-    proxy = urllib.request.getproxies().get(scheme)
+    proxy = _proxies().get(scheme)
     if not proxy:
         return ""
-    names = [name for name in os.environ if name.lower() == f"{scheme}_proxy" and os.environ[name] == proxy]
-    source = max(names, default="the system's settings")
+    names = [name for name in os.environ if name.lower() in (f"{scheme}_proxy", "all_proxy")]
+    source = max((name for name in names if os.environ[name] == proxy), default="the system's settings")
     host = _split(proxy)[2]
     return f"the proxy {host} (from {source})" if host else f"the proxy in {source}"
+
+
+def _proxies() -> dict[str, str]:
+    """By scheme. As in curl and huggingface_hub, all_proxy serves a scheme that has none; urllib ignores it."""
+    named = urllib.request.getproxies()
+    return {scheme: proxy for scheme in ("http", "https") if (proxy := named.get(scheme) or named.get("all"))}
 
 
 def _split(proxy: str) -> tuple[str, str, str]:
@@ -74,6 +80,8 @@ class _Proxies(urllib.request.ProxyHandler):
         scheme, credentials, host = _split(proxy)
         if not host:  # urllib's own error would quote the password
             raise urllib.error.URLError("the proxy's address is malformed; expected http://HOST:PORT")
+        if scheme.lower().startswith("socks"):
+            raise urllib.error.URLError(f"a SOCKS proxy cannot be used for this; set {type}_proxy to http://HOST:PORT")
         return super().proxy_open(req, f"{scheme}{credentials and quote(credentials, safe=':%') + '@'}{host}", type)
 
     def http_request(self, request: urllib.request.Request) -> urllib.request.Request:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -35,9 +36,9 @@ def real_weights(
             try:
                 path = weights.fetch(backbone).resolve()
             except weights.WeightsError as error:
-                if not error.is_offline:
+                if not re.search("cannot be reached|certificate|HTTP [45]|OFFLINE", str(error)):
                     raise
-                pytest.skip(f"no weights of {name}: {error.reason}")
+                pytest.skip(str(error))
         blobs = own / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
         _link(blobs / backbone.sha256, path)
         _link(weights.cache_file(backbone), path)

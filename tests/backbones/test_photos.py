@@ -23,7 +23,7 @@ from gossip.data import images
 from gossip.data.previews import previews_beside
 from gossip.data.sources.opening import open_source
 from gossip.data.store import load_dataset
-from gossip.errors import DataError, DataWarning, GossipError, SpecError
+from gossip.errors import DataError, GossipError, SpecError
 from gossip.spec import from_canonical, photos
 from gossip.spec.members_data import Own, begin_with, in_form, parcel
 from gossip.spec.own_data import preparation_of
@@ -75,14 +75,13 @@ def test_a_slow_backbone_is_chosen_only_while_its_photos_take_minutes(
     assert choice.backbone == TINY and "large is more accurate, but would take 15 min" in choice.note
 
 
-def test_offline_photos_are_trained_on_as_pixels_unless_a_backbone_was_asked_for(
+def test_offline_photos_are_trained_on_as_pixels_only_on_request(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
-    with pytest.warns(DataWarning, match="training from nothing.*tiny cannot be downloaded.*HF_HUB_OFFLINE"):
-        assert gossip.experiment(folder).recipe.shape == (64, 64, 3)
-    with pytest.raises(weights.WeightsError):
-        gossip.experiment(folder, backbone="tiny")
+    with pytest.raises(weights.WeightsError, match=r"HF_HUB_OFFLINE is set.*--backbone none"):
+        gossip.experiment(folder)
+    assert gossip.experiment(folder, backbone="none").recipe.shape == (64, 64, 3)
 
 
 def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path: Path) -> None:

@@ -7,20 +7,27 @@ import os
 import resource
 import shutil
 import socket
+import ssl
+import subprocess
+import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from tiny_backbone import MATRIX, TINY, WEIGHTS
+from huggingface_hub import close_session, constants, file_download
+from huggingface_hub.utils import _http
+from tiny_backbone import MATRIX, TINY, WEIGHTS, write_photos
 
+import gossip
 from gossip.backbones import hub, weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.backbones.weights import WeightsError
@@ -34,33 +41,42 @@ REPOSITORY = "models--tests--tiny"
 
 
 class Hub:
-    """Serves `files`, in which a text is a redirect. The connection breaks at the byte `cut_at` of a file."""
+    """Serves `files`, in which a text is a redirect and a number a status. A connection breaks at the byte `cut_at`."""
 
     def __init__(self) -> None:
-        self.files: dict[str, bytes | str] = {PINNED: WEIGHTS}
+        self.files: dict[str, bytes | str | int] = {PINNED: WEIGHTS}
+        self.headers = {"X-Repo-Commit": TINY.revision, "ETag": TINY.sha256, "RateLimit": '"resolvers";r=0;t=240'}
         self.cut_at: int | None = None
         self.before_answer: Callable[[], object] = lambda: None
-        self.requests: list[tuple[str, int]] = []  # path and first byte
+        self.on_pause: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
+        self.requests: list[tuple[str, int]] = []  # path and first byte of each GET
+        self.tokens: set[str | None] = set()
         owner = self
 
         class Handler(BaseHTTPRequestHandler):
+            def do_HEAD(self, first: int = 0) -> bytes:
+                owner.tokens.add(self.headers["Authorization"])
+                file, headers, body = owner.files.get(self.path, 404), dict(owner.headers), b""
+                if isinstance(file, int):
+                    self.send_response(file)
+                elif isinstance(file, str):
+                    self.send_response(302)
+                    headers |= {"Location": file, "X-Linked-Size": str(TINY.bytes)}
+                else:
+                    self.send_response(206 if first else 200)
+                    headers["Content-Length"] = str(len(file) - first)
+                    headers["Content-Range"] = f"bytes {first}-{len(file) - 1}/{len(file)}"
+                    body = file[first : owner.cut_at]
+                for header in headers.items():
+                    self.send_header(*header)
+                self.end_headers()
+                return body
+
             def do_GET(self) -> None:
                 first = int((self.headers["Range"] or "0").removeprefix("bytes=").removesuffix("-"))
                 owner.requests.append((self.path, first))
                 owner.before_answer()
-                file = owner.files.get(self.path)
-                if file is None:
-                    return self.send_error(404)
-                if isinstance(file, str):
-                    self.send_response(302)
-                    self.send_header("Location", file)
-                    return self.end_headers()
-                self.send_response(206 if first else 200)
-                self.send_header("Content-Length", str(len(file) - first))
-                self.send_header("Content-Range", f"bytes {first}-{len(file) - 1}/{len(file)}")
-                self.end_headers()
-                self.wfile.write(file[first : owner.cut_at])
-                return None
+                self.wfile.write(self.do_HEAD(first))
 
             def log_message(self, *_: object) -> None:
                 pass
@@ -69,24 +85,39 @@ class Hub:
         self.url = f"http://127.0.0.1:{self.http.server_port}"
 
 
+def only_loopback(host: str, port: int, *_: object) -> list[tuple]:
+    assert host in ("127.0.0.1", "localhost"), f"a request for {host} has missed our hub"
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
+
+
 @pytest.fixture(autouse=True)
 def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
     """A machine with empty caches, whose hub is ours."""
     for name in [*os.environ]:
-        if name.startswith(("HF_", "TRANSFORMERS_", "XDG_")) or name in hub.CACHES or name.lower().endswith("_proxy"):
+        if (
+            name.startswith(("HF_", "TRANSFORMERS_", "XDG_", "SSL_"))
+            or name in hub.CACHES
+            or name.lower().endswith("_proxy")
+        ):
             monkeypatch.delenv(name)
     server = Hub()
     monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
-    monkeypatch.setattr(hub, "WAIT", lambda seconds: None)
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_pause(seconds)})
+    for module in (_http, file_download):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
+    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)
+    close_session()  # a session keeps the proxies that it began with
     monkeypatch.setattr(weights, "_UNCOPIED", {})
     monkeypatch.setitem(BACKBONES, TINY.name, TINY)
     monkeypatch.chdir(tmp_path)
     thread = threading.Thread(target=server.http.serve_forever, kwargs={"poll_interval": 0.002})
     thread.start()
     yield server
+    close_session()
     server.http.shutdown()
     thread.join()
     server.http.server_close()
@@ -98,12 +129,11 @@ def put(path: Path | str, content: bytes = WEIGHTS) -> Path:
     return Path(path).absolute()
 
 
-def failure() -> WeightsError:
+def failure() -> str:
     with pytest.raises(WeightsError) as caught:
         weights.fetch(TINY)
     assert "weights of tiny" in str(caught.value) and "recipe" not in str(caught.value)
-    assert caught.value.reason in str(caught.value)
-    return caught.value
+    return str(caught.value)
 
 
 @contextmanager
@@ -120,16 +150,74 @@ def files_of_at_most(size: int) -> Iterator[None]:
 # -- Downloads ------------------------------------------------------------------------------------------------
 
 
-def test_weights_are_downloaded_once(
-    server: Hub, capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(download, "LINE_EVERY_S", 0.0)
+def test_weights_are_downloaded_once(server: Hub, capsys: pytest.CaptureFixture) -> None:
+    put(weights.cache_file(TINY).with_name(f"{weights.UNFINISHED}killed") / "part", WEIGHTS[:100])
     assert not weights.is_here(TINY)
     path = weights.fetch(TINY)
     assert weights.is_here(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
     assert server.requests == [(PINNED, 0)] and [*path.parent.iterdir()] == [path]
-    first, *_, last = capsys.readouterr().err.splitlines()
-    assert first.startswith("downloading the weights of tiny") and last == "tiny: 1.2 of 1.2 kB"
+    assert capsys.readouterr().err.startswith("downloading the weights of tiny")
+
+
+def test_the_library_is_imported_only_for_a_download() -> None:
+    program = "import sys, gossip.backbones.weights; sys.exit('huggingface_hub' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("token", ["", "hf_given"])
+def test_only_a_token_in_the_environment_is_sent(server: Hub, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(put("token", b"hf_stored")))
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
+    monkeypatch.setenv("HF_TOKEN", token)
+    weights.fetch(TINY)
+    assert server.tokens == {f"Bearer {token}" if token else None}
+    assert not constants.HF_HUB_DISABLE_XET, "the program's own settings come back"
+
+
+def test_a_rate_limit_is_waited_out(server: Hub) -> None:
+    server.files[PINNED] = 429
+    server.on_pause = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize(
+    ("status", "words"),
+    [(429, "limits the rate.*five minutes"), (503, "503.*later"), (404, "404"), (401, "HF_TOKEN"), (511, "log in")],
+)
+def test_a_failed_download_never_changes_what_is_trained(
+    server: Hub, status: int, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither to pixels nor to a backbone that is here; the error offers both."""
+    for name in BACKBONES.keys() - {"tiny"}:
+        monkeypatch.delitem(BACKBONES, name)
+    monkeypatch.setitem(BACKBONES, "other", replace(TINY, name="other", sha256=hashlib.sha256(ALTERED).hexdigest()))
+    put(weights.cache_file(BACKBONES["other"]), ALTERED)
+    server.files = {PINNED: status}
+    with pytest.raises(WeightsError, match=f"{words}.*--backbone other is here already; --backbone none"):
+        gossip.experiment(write_photos(Path("photos")))
+
+
+def test_a_blocked_host_behind_a_redirect_is_named(server: Hub) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        server.files = {PINNED: f"http://localhost:{closed.getsockname()[1]}/file"}
+        error = failure()
+    assert "localhost, to which 127.0.0.1 redirects, cannot be reached" in error and "allow localhost in" in error
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_an_untrusted_certificate_is_named_and_the_advice_works(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    make = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
+    subprocess.run(f"{make}127.0.0.1".split(), check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("cert", "key")
+    server.http.get_request = lambda: (context.wrap_socket(server.http.socket.accept()[0], server_side=True), "")
+    monkeypatch.setenv("HF_ENDPOINT", server.url.replace("http", "https"))
+    error = failure()
+    assert "has a certificate that this machine does not trust" in error and "SSL_CERT_FILE" in error
+    monkeypatch.setenv("SSL_CERT_FILE", "cert")
+    close_session()
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 def test_a_terminal_gets_a_bar_and_keeps_its_cursor(
@@ -153,24 +241,10 @@ def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
 
 def test_a_broken_download_is_resumed_through_a_redirect(server: Hub) -> None:
     server.files, server.cut_at = {PINNED: "/cdn", "/cdn": WEIGHTS}, 500
-    error = failure()
-    assert "broke off" in error.reason and "0.5 of 1.2 kB have arrived" in str(error) and not error.is_offline
-    server.cut_at, server.requests = None, []
+    assert "broke off" in failure()
+    server.requests, server.on_pause = [], lambda seconds: setattr(server, "cut_at", None)
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
-    assert server.requests == [(PINNED, 500), ("/cdn", 500)]
-
-
-def test_ctrl_c_loses_nothing(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(seconds: float) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(hub, "WAIT", interrupt)
-    server.cut_at = 700
-    with pytest.raises(KeyboardInterrupt):
-        weights.fetch(TINY)
-    server.cut_at = None
-    assert not weights.is_here(TINY) and weights.fetch(TINY).read_bytes() == WEIGHTS
-    assert server.requests == [(PINNED, 0), (PINNED, 700)]
+    assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
 
 @pytest.mark.parametrize("path", [PINNED, MAIN])
@@ -178,7 +252,7 @@ def test_ctrl_c_loses_nothing(server: Hub, monkeypatch: pytest.MonkeyPatch) -> N
 def test_another_file_is_refused_and_not_kept(server: Hub, path: str, content: bytes) -> None:
     server.files = {path: content}
     error = failure()
-    assert "truncated or altered" in error.reason and not error.is_offline
+    assert "truncated or altered" in error
     assert not [*weights.cache_file(TINY).parent.iterdir()]
 
 
@@ -188,18 +262,27 @@ def test_a_mirror_may_have_only_the_main_branch(server: Hub, monkeypatch: pytest
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
-@pytest.mark.parametrize(("files", "words"), [({}, "404"), ({PINNED: b"<html>", MAIN: b"<html>"}, "log in")])
-def test_a_hub_without_the_file_counts_as_offline(server: Hub, files: dict, words: str) -> None:
-    server.files = files
-    error = failure()
-    assert error.is_offline and words in str(error)
+def test_a_login_page_is_recognised(server: Hub) -> None:
+    server.files, server.headers = {PINNED: b"<html>"}, {}
+    assert "log in to this network" in failure()
 
 
-def test_a_proxy_is_used(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("proxy", ["socks5://me:secret@{}", "socks://me:secret@{}", "http://me:secret/@{}"])
+def test_a_bad_proxy_is_not_bypassed(server: Hub, proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("ALL_PROXY", proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
+        error = failure().partition(", or download")[0]
+    assert ("(from ALL_PROXY)" if "socks5" in proxy else "proxy variable is malformed") in error
+    assert "secret" not in error and not server.requests
+
+
+@pytest.mark.parametrize("name", ["http_proxy", "ALL_PROXY"])
+def test_a_proxy_is_used(server: Hub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Our server is the proxy, so the hub's name is never looked up."""
     monkeypatch.setenv("HF_ENDPOINT", "http://hub.invalid")
-    monkeypatch.setenv("http_proxy", server.url)
-    assert "went through the proxy 127.0.0.1" in str(failure())
+    monkeypatch.setenv(name, server.url)
+    assert "went through the proxy 127.0.0.1" in failure()
     server.files = {f"http://hub.invalid{PINNED}": WEIGHTS}
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
@@ -209,18 +292,17 @@ def test_without_a_network_the_error_is_quick_and_its_advice_works(
     is_silent: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     """A port that refuses, and one that never answers."""
-    monkeypatch.setattr(hub, "ANSWER_TIMEOUT_S", 0.05)
+    for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+        monkeypatch.setattr(constants, name, 0.2)
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
         if is_silent:
             port.listen()
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{port.getsockname()[1]}")
-        began = time.monotonic()
         error = failure()
-        assert time.monotonic() - began < download.NETWORK_TIMEOUT_S / 2
-        assert (error.reason, error.is_offline) == ("127.0.0.1 cannot be reached", True)
+        assert "127.0.0.1 cannot be reached" in error
         assert not capsys.readouterr().err
-        copy = put(Path(str(error).partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
+        copy = put(Path(error.partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
         assert weights.is_here(TINY) and weights.fetch(TINY) == copy
 
 
@@ -229,7 +311,7 @@ def test_the_hub_can_be_switched_off(server: Hub, name: str, monkeypatch: pytest
     for value in ("1", "on", "Yes", "TRUE"):
         monkeypatch.setenv(name, value)
         error = failure()
-        assert (error.reason, error.is_offline) == (f"{name} is set", True) and not server.requests
+        assert f"{name} is set" in error and not server.requests
     monkeypatch.setenv(name, "0")
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
@@ -238,7 +320,7 @@ def test_the_hub_can_be_switched_off(server: Hub, name: str, monkeypatch: pytest
 def test_a_malformed_endpoint_is_named(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ENDPOINT", text)
     error = failure()
-    assert error.reason == "HF_ENDPOINT is malformed" and "secret" not in str(error) and not error.is_offline
+    assert "HF_ENDPOINT is malformed" in error and "secret" not in error
 
 
 def test_several_at_once_download_once(server: Hub) -> None:
@@ -258,7 +340,7 @@ def test_a_damaged_file_in_the_cache_is_named_or_replaced(
 ) -> None:
     path = put(weights.cache_file(TINY), content)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    assert f"{path} are damaged" in str(failure())
+    assert f"{path} are damaged" in failure()
     monkeypatch.delenv("HF_HUB_OFFLINE")
     assert weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
     assert f"{path} is damaged" in capsys.readouterr().err
@@ -268,6 +350,7 @@ def test_a_damaged_file_in_the_cache_is_named_or_replaced(
     ("name", "file"),
     [
         ("UNRELATED", f".cache/huggingface/hub/{REPOSITORY}/blobs/{TINY.sha256}"),
+        ("TRANSFORMERS_CACHE", f".cache/huggingface/hub/{REPOSITORY}/blobs/{TINY.sha256}"),
         ("HF_HUB_CACHE", f"mine/{REPOSITORY}/snapshots/other/model.safetensors"),
         ("HUGGINGFACE_HUB_CACHE", f"mine/{REPOSITORY}/blobs/{TINY.sha256}"),
         ("TRANSFORMERS_CACHE", f"mine/{REPOSITORY}/blobs/{TINY.sha256}"),
@@ -294,14 +377,14 @@ def test_a_cache_that_cannot_be_written_gives_way_to_the_temporary_folder(
 def test_a_full_disk_is_noticed_before_the_download(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=10**9, free=100))
     error = failure()
-    assert "No space left" in error.reason and not error.is_offline and not server.requests
+    assert "No space left" in error and not server.requests
 
 
-def test_a_disk_that_becomes_full_keeps_what_has_arrived(server: Hub, capsys: pytest.CaptureFixture) -> None:
+def test_a_disk_that_becomes_full_is_named(server: Hub, capsys: pytest.CaptureFixture) -> None:
     with files_of_at_most(600):
         error = failure()
-    assert "cannot be written" in error.reason and not error.is_offline
-    assert weights.fetch(TINY).read_bytes() == WEIGHTS and server.requests[-1] == (PINNED, 600)
+    assert "cannot be written" in error
+    assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 # -- Names and folders ----------------------------------------------------------------------------------------

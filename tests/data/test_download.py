@@ -244,3 +244,14 @@ def test_errors_name_the_proxy(
         fetch("http://data.invalid/data.gz")
     retries = capsys.readouterr().err
     assert (proxy in retries) == (status == 503) and "hunter2" not in f"{error.value}{retries}"
+
+
+def test_all_proxy_is_never_bypassed(server: Server, fetch: Fetching, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy = server.url.split("/")[2]
+    monkeypatch.setenv("http_proxy", "")
+    monkeypatch.setenv("all_proxy", f"http://{proxy}")
+    server.answers = [send_rest()]
+    assert fetch("http://data.invalid/data.gz") == CONTENT
+    monkeypatch.setenv("all_proxy", f"socks5://{proxy}")
+    with pytest.raises(DataError, match=r"SOCKS proxy cannot be used.*\(from all_proxy\)"):
+        fetch("http://data.invalid/data.gz")

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip.cli import cli
-from gossip.deploy.systemd import unit_name, unit_text
+from gossip.deploy.systemd import install_warnings, unit_name, unit_text
 from gossip.errors import RunIsFinishedError, SpecError
 from gossip.kernels.cache_folder import TEMPORARY_NAME, find_folder
 from gossip.runs import RunFolder
@@ -69,6 +69,20 @@ def test_it_resumes_from_the_folder_and_holds_no_secret(tmp_path: Path) -> None:
     assert "PrivateTmp=no" in text or not str(tmp_path).startswith("/tmp")
     (megabytes,) = re.findall(r"MemoryMax=(\d+)M", text)
     assert 800 < int(megabytes) < 2_000
+
+
+def test_it_finds_weights_as_the_shell_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kept = {"HF_HOME": str(tmp_path), "HF_ENDPOINT": "https://mirror.invalid:8443/hub", "HF_HUB_OFFLINE": "1"}
+    for name, value in (kept | {"HF_TOKEN": SECRET}).items():
+        monkeypatch.setenv(name, value.replace("//", f"//me:{SECRET}@"))
+    text = unit_text(begun(tmp_path / "run"))
+    assert all(f"Environment={name}={value}\n" in text for name, value in kept.items()) and SECRET not in text
+
+
+@pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.8.0-generic"])
+def test_only_wsl_is_said_to_stop_units(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.release", lambda: release)
+    assert any("WSL" in line for line in install_warnings()) == ("WSL" in release)
 
 
 def test_it_may_write_where_the_backups_go(tmp_path: Path) -> None:
