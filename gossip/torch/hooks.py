@@ -10,7 +10,9 @@ With Accelerate, give `join` what `accelerator.prepare` returns.
 
 from __future__ import annotations
 
+import importlib
 import sys
+from contextlib import suppress
 from typing import Any
 
 from torch import distributed
@@ -36,6 +38,7 @@ def trainer_callback(
         from transformers import TrainerCallback
     except ModuleNotFoundError as error:
         raise MissingExtraError("trainer_callback needs Hugging Face's package: pip install transformers") from error
+    _tolerate_datasets_folder()
 
     class GossipCallback(TrainerCallback):
         def __init__(self) -> None:
@@ -59,7 +62,7 @@ def trainer_callback(
                 caller_outside("transformers.trainer_callback"), lambda: self._membership.leave(KeyboardInterrupt)
             )
             self._membership.begin(swarm, [] if has_own_data else [given["train_dataloader"]])
-            follow(given.get("lr_scheduler"), swarm.progress, state.max_steps)
+            self._follow(given.get("lr_scheduler"), state)
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
             self._membership.train_on()
@@ -71,7 +74,7 @@ def trainer_callback(
         def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> Any:
             if self.swarm is None:
                 return control
-            follow(given.get("lr_scheduler"), self.swarm.progress, state.max_steps)
+            self._follow(given.get("lr_scheduler"), state)
             if self.swarm.is_over:
                 self._leave()  # now, so that the members' mean is what is evaluated and saved last
                 control.should_training_stop = True
@@ -93,12 +96,23 @@ def trainer_callback(
                 self._membership.forget_own()
             self._leave(KeyboardInterrupt if holds_best else None)
 
+        def _follow(self, schedule: Any, state: Any) -> None:
+            if self.swarm is not None and self._membership.is_behind(state.global_step, state.max_steps):
+                follow(schedule, self.swarm.progress, state.max_steps)
+
         def _leave(self, error: type[BaseException] | None = None) -> None:
             if self._watch is not None:
                 self._watch.stop()
             self._membership.leave(error)
 
     return GossipCallback()
+
+
+def _tolerate_datasets_folder() -> None:
+    """Trainer takes a folder datasets/, as in gossip's checkout, for Hugging Face's package, and needs its Dataset."""
+    with suppress(ImportError):
+        if getattr(found := importlib.import_module("datasets"), "__file__", None) is None:
+            vars(found).setdefault("Dataset", type("Dataset", (), {}))
 
 
 def lightning_callback(

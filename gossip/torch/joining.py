@@ -113,5 +113,7 @@ def unwrapped(model: nn.Module | AmongRanks) -> nn.Module:
             model = model.module
         elif isinstance(compiled := getattr(model, "_orig_mod", None), nn.Module):  # torch.compile
             model = compiled
+        elif type(model).__module__.startswith("opacus.grad_sample"):
+            model = model.get_submodule("_module")
         else:
             return model

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,8 +12,10 @@ from torch import Tensor
 
 from gossip.errors import SpecError
 from gossip.torch.joining import join
-from gossip.torch.membership import Membership, follow
+from gossip.torch.lightning_epochs import Epochs
+from gossip.torch.membership import Membership, follow, place_of
 from gossip.torch.sharding import loaders_in
+from gossip.torch.side_effects import random_state_kept
 from gossip.torch.swarm import CountedByCaller, Swarm
 
 BATCHES_TO_TELL = 3  # in a row after which a module has stepped a schedule, so that it counts as one of steps
@@ -26,13 +28,17 @@ class _OwnSchedule:
     at: int  # its place after the last batch
     batches: int = 0
     steps: int = 0  # that the module has made of it
+    epochs: int = 0  # that this trainer has completed
 
-    def interval(self, place: int, epochs: int) -> str:
-        """Call it after each batch. epochs: that this trainer has completed. "" while it is neither."""
+    def on_batch(self, place: int) -> None:
         self.batches, self.steps, self.at = self.batches + 1, self.steps + place - self.at, place
+
+    @property
+    def interval(self) -> str:
+        """Either "step" or "epoch"; "" while it is neither."""
         if self.steps == self.batches:
             return "step" if self.batches >= BATCHES_TO_TELL else ""
-        return "epoch" if 0 < epochs <= self.steps <= epochs + 1 else ""
+        return "epoch" if 0 < self.epochs <= self.steps <= self.epochs + 1 else ""
 
 
 class GossipCallback(Callback):
@@ -43,16 +49,17 @@ class GossipCallback(Callback):
         self._wishes = wishes
         self._membership = Membership()
         self._loaders: list[Any] = []  # that are sharded
-        self._finetuning: list[Any] = []  # callbacks that follow the swarm's epochs
+        self._epochs: Epochs | None = None
         self._own_schedules: dict[int, _OwnSchedule] = {}
-        self._global_step = self._first_epoch = 0
+        self._steps = 0  # that this trainer has made, as the swarm counts them
 
     @property
     def swarm(self) -> Swarm | None:
         return self._membership.swarm
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        planned = trainer.estimated_stepping_batches
+        self._epochs = Epochs(trainer)
+        planned = self._epochs.steps
         steps: dict[str, Any] = {} if self._ticket or "steps" in self._wishes else {"steps": planned}
         if steps and not 0 < planned < math.inf:
             raise SpecError(
@@ -64,44 +71,54 @@ class GossipCallback(Callback):
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._wishes)
         self._membership.begin(swarm, [])
         self._shard(trainer)
-        self._global_step, self._first_epoch = trainer.global_step, trainer.current_epoch
-        self._finetuning = [each for each in trainer.callbacks if hasattr(each, "finetune_function")]
-        for each in self._finetuning:
-            each.finetune_function = self._by_swarms_epochs(each.finetune_function, trainer)
-        if module.automatic_optimization:
-            self._follow(trainer)
-        else:
-            places = [getattr(each.scheduler, "last_epoch", 0) for each in trainer.lr_scheduler_configs]
+        if any(each.num_workers for each in self._loaders):
+            with random_state_kept(module):
+                iter(trainer.fit_loop._data_fetcher)  # workers have read ahead already, from all of the data
+        self._steps = self._steps_made(trainer)
+        if not module.automatic_optimization:
+            places = [place_of(each.scheduler) for each in trainer.lr_scheduler_configs]
             self._own_schedules = dict(enumerate(map(_OwnSchedule, places)))
+        self._follow(trainer)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         self._shard(trainer)
 
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        if self._epochs is not None:
+            self._epochs.until_validation.close()
+        for each in self._own_schedules.values():
+            each.epochs += 1
+
     def on_validation_start(self, trainer: Any, module: Any) -> None:
+        if self._epochs is not None:
+            self._epochs.until_validation.close()
         if self._evaluates_mean:
             self._membership.show_mean()
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, number: int) -> None:
         self._membership.train_on()  # not at the validation's end: ModelCheckpoint saves after that
+        self._follow(trainer, number + 1)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, number: int) -> None:
-        if self.swarm is None:
+        if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
+        before, self._steps = self._steps, self._steps_made(trainer)
         if not module.automatic_optimization:
-            # As the trainer has planned its run: max_steps counts each optimizer's steps, and epochs count batches.
-            by_steps = trainer.max_steps == trainer.estimated_stepping_batches != -1
-            for _ in range(trainer.global_step - self._global_step if by_steps else 1):
-                self.swarm.step()
-            self._global_step = trainer.global_step
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
-        self.swarm.log(loss=loss.detach().float().mean() if isinstance(loss, Tensor) else None)
-        self._follow(trainer)
-        if trainer.loggers and trainer.global_step % trainer.log_every_n_steps == 0:
+            epochs.steps_per_batch = self._steps / (trainer.fit_loop.total_batch_idx + 1) or 1.0
+            for _ in range(before, self._steps):
+                swarm.step()
+            for index, own in self._own_schedules.items():
+                own.on_batch(place_of(trainer.lr_scheduler_configs[index].scheduler))
+        if isinstance(loss := outputs.get("loss") if isinstance(outputs, Mapping) else outputs, Tensor):
+            swarm.log(loss=loss.detach().float().mean() * trainer.accumulate_grad_batches)  # Lightning has divided it
+        if trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0:
             for logger in trainer.loggers:
                 logger.log_metrics(self._membership.figures(), step=trainer.global_step)
-        if self.swarm.is_over:
-            trainer.should_stop = True
-            self._leave()  # now, so that the members' mean is what is validated and saved last
+        if is_over := swarm.is_over or (epochs.averages_next and number + 1 == trainer.num_training_batches):
+            epochs.end_run(swarm.progress)
+        self._follow(trainer)
+        if is_over:
+            self._membership.leave()  # now, so that the members' mean is what is validated and saved last
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._leave()
@@ -110,10 +127,17 @@ class GossipCallback(Callback):
         self._leave(type(exception))
 
     def _leave(self, error: type[BaseException] | None = None) -> None:
-        while self._finetuning:
-            del self._finetuning.pop().finetune_function
-        self._loaders, self._own_schedules = [], {}
+        if self._epochs is not None:
+            self._epochs.until_validation.close()
+            self._epochs.until_end.close()
+        self._loaders, self._own_schedules, self._epochs = [], {}, None
         self._membership.leave(error)
+
+    def _steps_made(self, trainer: Any) -> int:
+        assert self._epochs is not None
+        if trainer.lightning_module.automatic_optimization or self._epochs.is_by_steps:
+            return trainer.global_step
+        return trainer.fit_loop.total_batch_idx + 1
 
     def _shard(self, trainer: Any) -> None:
         """Divide the data, unless these loaders' are: reload_dataloaders_every_n_epochs makes new ones."""
@@ -121,39 +145,22 @@ class GossipCallback(Callback):
         if loaders != self._loaders:
             self._loaders = loaders
             self._membership.shard(loaders)
-            if (fetcher := getattr(trainer.fit_loop, "_data_fetcher", None)) is not None:
-                iter(fetcher)  # workers of a DataLoader have read ahead already, in the old order
 
-    def _by_swarms_epochs(self, finetune: Callable[..., None], trainer: Any) -> Callable[..., None]:
-        """A member makes only some of the run's epochs, and might never reach the one in which it is to unfreeze."""
-        next_epochs: dict[Any, int] = {}  # by optimizer
-
-        def catch_up(module: Any, epoch: int, optimizer: Any) -> None:
-            planned = trainer.max_epochs or 0
-            if trainer.max_steps == trainer.estimated_stepping_batches != -1:
-                planned = trainer.max_steps * trainer.accumulate_grad_batches / trainer.num_training_batches
-            reached = max(epoch, int(self.swarm.progress * planned) if self.swarm is not None else 0)
-            first = next_epochs.get(optimizer, epoch)
-            for each in range(first, reached + 1):
-                finetune(module, each, optimizer)
-            next_epochs[optimizer] = max(first, reached + 1)
-
-        return catch_up
-
-    def _follow(self, trainer: Any) -> None:
-        """Schedules count steps or epochs, as this trainer has planned them for itself."""
-        assert self.swarm is not None
-        steps = trainer.estimated_stepping_batches
-        steps = steps if 0 < steps < math.inf else self.swarm.total_steps
+    def _follow(self, trainer: Any, batches: int = 0) -> None:
+        """Bring schedules to the swarm's progress, and before a batch the epoch too. batches: see `Epochs.follow`."""
+        if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
+            return
+        steps, progress = epochs.steps if 0 < epochs.steps < math.inf else swarm.total_steps, swarm.progress
+        if not self._membership.is_behind(self._steps, steps):
+            return
+        if batches:
+            epochs.follow(progress, swarm.members, batches)
         for number, each in enumerate(trainer.lr_scheduler_configs):
-            own, interval, frequency = self._own_schedules.get(number), each.interval, each.frequency
-            planned = {"step": steps, "epoch": trainer.max_epochs or 0, "": 0}
+            own, before = self._own_schedules.get(number), place_of(each.scheduler)
+            interval, frequency = (each.interval, each.frequency) if own is None else (own.interval, 1)
+            if interval == "step":
+                follow(each.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency)
+            elif interval == "epoch" and (length := math.ceil(epochs.planned / frequency)):
+                follow(each.scheduler, epochs.for_schedules(progress) // frequency / length, length)
             if own is not None:
-                epochs = trainer.current_epoch - self._first_epoch
-                interval, frequency = own.interval(getattr(each.scheduler, "last_epoch", 0), epochs), 1
-                if trainer.max_steps == steps and trainer.global_step:  # of all optimizers, in fewer batches
-                    planned["step"] = round(steps * (trainer.fit_loop.total_batch_idx + 1) / trainer.global_step)
-            if planned[interval] > 0:
-                follow(each.scheduler, self.swarm.progress, planned[interval] // frequency)
-            if own is not None:
-                own.at = getattr(each.scheduler, "last_epoch", 0)
+                own.at += place_of(each.scheduler) - before

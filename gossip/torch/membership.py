@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -21,13 +21,28 @@ def follow(schedule: Any, progress: float, steps: int) -> None:
     """
     while hasattr(schedule, "scheduler"):  # as Accelerate wraps it
         schedule = schedule.scheduler
-    if not isinstance(schedule, LRScheduler) or isinstance(schedule, ReduceLROnPlateau):
+    if not isinstance(schedule, LRScheduler) or isinstance(schedule, ReduceLROnPlateau) or place_of(schedule) < 0:
         return
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimizer has made no step: a latecomer's has not
-        while schedule.last_epoch < int(progress * steps + 1e-6):
+        while place_of(schedule) < int(progress * steps + 1e-6):
             schedule.step()
-    schedule.last_epoch = min(schedule.last_epoch, max(0, steps - 1))
+    if (excess := place_of(schedule) - max(0, steps - 1)) > 0:
+        for each in _counters(schedule):
+            each.last_epoch -= excess
+
+
+def place_of(schedule: Any) -> int:
+    """How often it was stepped; -1 if it does not count that."""
+    return next((each.last_epoch for each in _counters(schedule)), -1)
+
+
+def _counters(schedule: Any) -> Iterator[Any]:
+    """The schedule and its parts, as far as they have a `last_epoch`: a ChainedScheduler itself has none."""
+    if hasattr(schedule, "last_epoch"):
+        yield schedule
+    for each in getattr(schedule, "_schedulers", ()):
+        yield from _counters(each)
 
 
 class Membership:
@@ -35,6 +50,7 @@ class Membership:
 
     def __init__(self) -> None:
         self.swarm: Swarm | None = None
+        self._is_behind = False
         self._undo: list[Callable[[], None]] = []
         self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
         self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
@@ -44,8 +60,13 @@ class Membership:
         return Membership, ()
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
-        self.swarm = swarm
+        self.swarm, self._is_behind = swarm, False
         self.shard(loaders)
+
+    def is_behind(self, made: int, planned: int) -> bool:
+        """Whether the swarm is or was ahead of the trainer's own steps. Until then the trainer is left to itself."""
+        self._is_behind |= self.swarm is not None and self.swarm.progress * planned > made + 0.5
+        return self._is_behind
 
     def shard(self, loaders: Iterable[Any]) -> None:
         """Divide the data of these loaders among the members, instead of those before."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 import torch
@@ -15,14 +16,27 @@ OneOrMore: TypeAlias = Optimizer | Sequence[Optimizer]
 
 
 def listed(optimizer: OneOrMore) -> list[Optimizer]:
-    """The user's own, without what Accelerate or Lightning wrap them in. Raises SpecError where there is none."""
-    found: list[Any] = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    """The user's own, without what Accelerate, Lightning or Opacus wrap them in. Raises SpecError for other objects."""
+    found = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     if not found:
         raise SpecError("there is no optimizer; expected one that trains the model, or a list of several")
-    for number in range(len(found)):
-        while hasattr(found[number], "optimizer"):
-            found[number] = found[number].optimizer
-    return found
+    return [_unwrapped(each) for each in found]
+
+
+def _unwrapped(given: Any) -> Optimizer:
+    """A wrapper that skips `Optimizer.__init__` has no hooks, and may keep its optimizer under any name."""
+    if hasattr(given, "optimizer"):
+        return _unwrapped(given.optimizer)
+    attributes = getattr(given, "__dict__", {})
+    if "_optimizer_step_pre_hooks" in attributes or isinstance(attributes.get("base_optimizer"), Optimizer):
+        return given
+    inner = {each for each in attributes.values() if isinstance(each, Optimizer)}
+    if len(inner) != 1:
+        raise SpecError(
+            f"the steps of a {type(given).__name__} cannot be counted; expected a torch.optim.Optimizer. If it wraps "
+            "some, give join a list of these"
+        )
+    return _unwrapped(inner.pop())
 
 
 def that_steps(optimizer: Optimizer) -> Optimizer:
@@ -32,10 +46,26 @@ def that_steps(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Any:
-    """Have `call` follow each step of the optimizer, which may be compiled. Returns a handle with `remove`."""
-    hook = torch.compiler.disable(lambda *_: call())  # else torch.compile traces into it, and warns of what it finds
-    return that_steps(optimizer).register_step_post_hook(hook)
+@contextmanager
+def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Iterator[None]:
+    """Have `call` follow each step once, though hooks run twice where a subclass's `step` calls that of its base."""
+    is_due = False
+
+    def before(*_: Any) -> None:
+        nonlocal is_due
+        is_due = True
+
+    def after(*_: Any) -> None:
+        nonlocal is_due
+        if is_due:
+            is_due = False
+            call()
+
+    with (  # torch.compile would trace into the hooks, and warn of what it finds
+        that_steps(optimizer).register_step_pre_hook(torch.compiler.disable(before)),
+        that_steps(optimizer).register_step_post_hook(torch.compiler.disable(after)),
+    ):
+        yield
 
 
 def holders(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:

@@ -26,6 +26,7 @@ from gossip.rule import Rule
 from gossip.streaming.limits import is_streamed
 from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import OneOrMore, holders, listed
+from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
@@ -136,7 +137,7 @@ class _Parts:
             momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not streams else None,
             momentum_coefficient=coefficient,
             second_moments=_second_moments(adams, trained) if adams and not streams else None,
-            loss=None if self.loss is None else _evaluated(self.model, self.loss),
+            loss=None if self.loss is None else functools.partial(evaluate, self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
                 unfrozen=unfrozen,
@@ -178,7 +179,7 @@ def _momentum_coefficient(optimizer: Optimizer) -> float:
 
 
 def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
-    """Finds SGD's momentum. Before its first step it is 0, which SGD takes like none."""
+    """Finds SGD's momentum. Before its first step it is 0, which SGD takes like none unless it has dampening."""
     optimizers = [each for each in optimizers if isinstance(each, SGD)]
     # An optimizer's state_dict fails where it has a state for parameters that it does not hold.
     spare: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
@@ -186,11 +187,14 @@ def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) 
     def find() -> list[torch.Tensor]:
         found, held = [], holders(optimizers)
         for each in trained:
-            state = held[each][0].state[each] if each in held else spare.setdefault(each, {})
+            optimizer, group = held.get(each, (None, {}))
+            if optimizer and group["momentum"] and (not group["dampening"] or optimizer.state.get(each)):
+                state = optimizer.state[each]
+                spare.pop(each, None)
+            else:
+                state = spare.setdefault(each, {})
             if state.get("momentum_buffer") is None:
                 state["momentum_buffer"] = torch.zeros_like(each)
-                if each in held:
-                    spare.pop(each, None)
             found.append(state["momentum_buffer"])
         return found
 
@@ -233,19 +237,6 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         return rows.of(state["exp_avg"]).float().square().mul_(least(group["betas"], steps))
 
     return Tensors(find, least=at_least)
-
-
-def _evaluated(model: nn.Module, loss: Callable[[], float]) -> Callable[[], float]:
-    def found() -> float:
-        was_training = model.training
-        model.eval()
-        try:
-            with torch.no_grad():
-                return float(loss())
-        finally:
-            model.train(was_training)
-
-    return found
 
 
 def sampled(tensor: torch.Tensor) -> Vector:

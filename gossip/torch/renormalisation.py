@@ -5,6 +5,7 @@ on that, and in evaluation the hint is gone. A renormalised layer gives what the
 exchanges average, while its gradients still pass through the batch's own statistics.
 
 A layer is given a subclass of its class. Unlike a hook, that makes torch.compile compile anew, and stays out of copies.
+It uses the running statistics as of the last step: activation checkpointing repeats `forward`, and needs equal results.
 """
 
 from __future__ import annotations
@@ -12,83 +13,151 @@ from __future__ import annotations
 import copyreg
 import functools
 import sys
+from collections.abc import Container
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 
 from gossip.kernels.norm import D_MAX, R_MAX
 
-LAYERS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+BATCH_NORM_ARGUMENTS = ("running_mean", "running_var", "weight", "bias", "training", "momentum", "eps")
 
 
 class Renormalisation:
-    """Switches the BatchNorm layers of a model. Layers with a `forward` of their own are left alone."""
+    """Switches the BatchNorm layers of a model."""
 
     def __init__(self, model: nn.Module, announces: bool = True) -> None:
         """announces: print a line to standard error when it is first switched on."""
         self._model, self._announces = model, announces
-        self._strength = 0.0
-        self._classes: dict[Any, Any] = {}  # that the switched layers had
+        self._layers: list[Any] | None = None  # None while all are switched off
 
-    def set_strength(self, strength: float) -> None:
-        """From 0, which leaves the layers as they were, to 1. Call it between two steps."""
-        if strength == self._strength:
+    def set_strength(self, strength: float, skipped: Container[Any] = ()) -> None:
+        """From 0, which leaves the layers as they were, to 1. Call it after each step.
+
+        skipped: weights of layers that must not change now.
+        """
+        if strength and self._layers is None:
+            self._layers = [each for each in self._model.modules() if _can_switch(each)]
+            self._announce()
+        for layer in self._layers or ():
+            if layer.weight not in skipped:
+                _switch(layer, strength)
+        if not strength and not skipped:
+            self._layers = None
+
+    def _announce(self) -> None:
+        training = [each for each in self._model.modules() if each.training and _is_batch_norm(each)]
+        if not (training and self._announces):
             return
-        if not self._strength:
-            self._classes = {layer: type(layer) for layer in self._model.modules() if _is_plain(layer)}
-        self._strength = strength
-        for layer, own in self._classes.items():
-            layer.__class__ = _renormalised(own) if strength else own
-            if strength:  # as a tensor: torch.compile would compile anew for each value of a float
-                layer._gossip_strength = layer.running_mean.new_full((), strength, dtype=torch.float32)
-            else:
-                del layer._gossip_strength
-        if self._classes and self._announces:
-            self._announces = False
-            print(
-                "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
-                "(batch renormalisation). To turn that off, join with renormalise=False.",
-                file=sys.stderr,
-            )
+        self._announces = False
+        left = sum(not (_can_switch(each) and _is_active(each)) for each in training)
+        print(
+            "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
+            "(batch renormalisation). To turn that off, join with renormalise=False."
+            + bool(left)
+            * (
+                f" {left} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm or "
+                "TorchScript, or have momentum=None or no running statistics."
+            ),
+            file=sys.stderr,
+        )
 
 
-def _is_plain(layer: nn.Module) -> bool:
-    if not isinstance(layer, LAYERS) or type(layer).forward is not nn.BatchNorm2d.forward:
-        return False
-    return layer.track_running_stats and layer.running_mean is not None and layer.momentum is not None
+def _is_batch_norm(layer: nn.Module) -> bool:
+    return isinstance(layer, _BatchNorm) or "BatchNorm" in getattr(layer, "original_name", "")  # in TorchScript
+
+
+def _can_switch(layer: nn.Module) -> bool:
+    return isinstance(layer, _BatchNorm) and not isinstance(layer, nn.SyncBatchNorm)
+
+
+def _is_active(layer: Any) -> bool:
+    """The user may change these settings at any time, as `swa_utils.update_bn` does."""
+    is_tracking = layer.track_running_stats and layer.running_mean is not None
+    return layer.training and is_tracking and layer.momentum is not None
+
+
+def _switch(layer: Any, strength: float) -> Any:
+    own = getattr(type(layer), "_gossip_class", type(layer))
+    if strength and (mean := layer.running_mean) is not None:
+        layer.__class__ = _renormalised(own)
+        # The strength too is in a tensor: torch.compile would compile anew for each value of a float.
+        layer._gossip_state = torch.stack([mean, layer.running_var, torch.full_like(mean, strength)])
+    elif vars(layer).pop("_gossip_state", None) is not None:
+        layer.__class__ = own
+    return layer
 
 
 @functools.cache
 def _renormalised(kind: Any) -> Any:
-    def forward(layer: Any, inputs: torch.Tensor) -> torch.Tensor:
-        return _forward(layer, inputs) if layer.training else kind.forward(layer, inputs)
+    is_plain = kind.forward is _BatchNorm.forward
+
+    def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
+        if not _is_active(layer):
+            return kind.forward(layer, *args, **kwargs)
+        if is_plain and args and isinstance(args[0], torch.Tensor):  # older compilers cannot trace `_Intercepted`
+            layer._check_input_dim(args[0])
+            layer.num_batches_tracked.add_(1)
+            return _batch_norm(layer, args[0], layer.weight, layer.bias, True, layer.momentum, layer.eps)
+        with _Intercepted(layer):
+            return kind.forward(layer, *args, **kwargs)
 
     def as_plain(layer: Any, protocol: int) -> tuple[Any, ...]:
         """For pickle and deepcopy."""
-        state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_strength"}
+        state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_state"}
         return copyreg._reconstructor, (kind, object, None), state  # type: ignore[attr-defined]
 
-    return type(kind.__name__, (kind,), {"forward": forward, "__reduce_ex__": as_plain})
+    members = {
+        "forward": forward,
+        "_gossip_class": kind,
+        "__reduce_ex__": as_plain,
+        "__module__": kind.__module__,  # by which torch.fx recognises PyTorch's own layers
+        "__prepare_scriptable__": lambda layer: _switch(layer, 0.0),  # for torch.jit.script, until the next step
+    }
+    return type(kind.__name__, (kind,), members)
 
 
-def _forward(layer: Any, inputs: torch.Tensor) -> torch.Tensor:
+class _Intercepted(TorchFunctionMode):
+    """Renormalises where a layer's own `forward` calls `batch_norm`, as that of timm's BatchNormAct2d does."""
+
+    def __init__(self, layer: Any) -> None:
+        super().__init__()
+        self._layer = layer
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is nn.functional.batch_norm and isinstance(args[0], torch.Tensor):  # not a proxy of torch.fx
+            named = dict(zip(BATCH_NORM_ARGUMENTS, args[1:], strict=False), **kwargs)
+            mean, _ = named.pop("running_mean"), named.pop("running_var")
+            if mean is self._layer.running_mean and named.get("training"):
+                return _batch_norm(self._layer, args[0], **named)
+        return func(*args, **kwargs)
+
+
+def _batch_norm(
+    layer: Any,
+    inputs: torch.Tensor,
+    weight: torch.Tensor | None = None,
+    bias: torch.Tensor | None = None,
+    training: bool = True,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> torch.Tensor:
     """inputs: [samples, channels, ...]. r and d are as in algorithm 1 of the paper."""
-    layer._check_input_dim(inputs)
-    others = [0, *range(2, inputs.dim())]
+    others, dtype = [0, *range(2, inputs.dim())], layer.running_mean.dtype
     with torch.no_grad():
-        layer.num_batches_tracked.add_(1)
-        centred = inputs.float() - layer.running_mean.float().view(-1, *[1] * (inputs.dim() - 2))
+        running_mean, running_var, strength = layer._gossip_state.to(inputs.device, torch.float32).unbind()
+        centred = inputs.float() - running_mean.view(-1, *[1] * (inputs.dim() - 2))
         offset = centred.mean(others)
         variance = (centred.square_().mean(others) - offset.square()).clamp(min=0)
-        inverse = (layer.running_var.float() + layer.eps).rsqrt()
-        r = ((variance + layer.eps).sqrt() * inverse).clamp(1 / R_MAX, R_MAX)
+        inverse = (running_var + eps).rsqrt()
+        r = ((variance + eps).sqrt() * inverse).clamp(1 / R_MAX, R_MAX)
         d = (offset * inverse).clamp(-D_MAX, D_MAX)
-        strength, dtype = layer._gossip_strength.to(r.device), layer.running_mean.dtype
         r, d = (1 + strength * (r - 1)).to(dtype), (strength * d).to(dtype)
-    weight, bias = (r, d) if layer.weight is None else (r * layer.weight, d * layer.weight)
-    if layer.bias is not None:
-        bias = bias + layer.bias
-    return nn.functional.batch_norm(
-        inputs, layer.running_mean, layer.running_var, weight, bias, True, layer.momentum, layer.eps
-    )
+    if weight is not None:
+        r, d = r * weight, d * weight
+    bias = d if bias is None else d + bias
+    return nn.functional.batch_norm(inputs, layer.running_mean, layer.running_var, r, bias, training, momentum, eps)

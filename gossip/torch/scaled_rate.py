@@ -42,16 +42,18 @@ class ScaledRate:
         self._restore()  # where the last step has raised, or a subclass's step calls that of its base
         if (factor := self._factor()) == 1.0:
             return
-        for group in self._optimizer.param_groups:
-            if (rate := group.get("lr")) is None:
-                continue
-            self._own.append((group, rate.clone() if isinstance(rate, torch.Tensor) else rate))
-            group["lr"] *= factor  # a tensor changes in place: a compiled step keeps reading the same one
+        groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
+        self._own = [(group, group["lr"] * 1) for group in groups]  # copies, all made first: groups may share a tensor
+        for group, rate in self._own:
+            _set_rate(group, rate * factor)
 
     def _restore(self) -> None:
         while self._own:
-            group, rate = self._own.pop()
-            if isinstance(rate, torch.Tensor):
-                group["lr"].copy_(rate)
-            else:
-                group["lr"] = rate
+            _set_rate(*self._own.pop())
+
+
+def _set_rate(group: dict[str, Any], rate: Any) -> None:
+    if isinstance(group["lr"], torch.Tensor):
+        group["lr"].data.copy_(rate)  # in place: a compiled step keeps reading the same one
+    else:
+        group["lr"] = rate

@@ -10,7 +10,15 @@ import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    Sampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from gossip.torch.sampler import SwarmSampler
 
@@ -29,6 +37,10 @@ class MembersShare(Sampler[int]):
     def __len__(self) -> int:
         return len(self.whole)
 
+    def set_epoch(self, epoch: int) -> None:
+        """A trainer that resumes goes on with that epoch's order."""
+        self._passes = max(self._passes, epoch)
+
     def __iter__(self) -> Iterator[int]:
         wanted, given, owns = len(self), 0, self._shard.owns
         while given < wanted:
@@ -36,12 +48,10 @@ class MembersShare(Sampler[int]):
                 self.whole.set_epoch(self._passes)
             self._passes += 1
             before = given
-            for index in self.whole:
-                if owns(index):
+            for index in self.whole:  # to its end, where it may draw from the user's generator
+                if given < wanted and owns(index):
                     yield index
                     given += 1
-                    if given == wanted:
-                        return
             if given == before:
                 yield from self.whole
                 return
@@ -70,6 +80,12 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
         batches.sampler = before
 
     return undo
+
+
+def is_shuffled(loader: Any) -> bool:
+    """Whether it is known to draw a new order for each epoch."""
+    is_random = isinstance(loader.sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
+    return is_random or getattr(loader.sampler, "shuffle", False) is True
 
 
 def loaders_in(found: Any) -> list[Any]:

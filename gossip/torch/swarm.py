@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable, Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -56,14 +57,20 @@ def hook_steps(
     on_step: called after each step of the last optimizer. announces: as for `Renormalisation`.
     """
     optimizers, layers = listed(optimizer), Renormalisation(model, announces)
+
+    def update_layers(stepped: Optimizer) -> None:
+        """Not those of other optimizers: a generator's backward pass may come after its discriminator's step."""
+        others = holders(optimizers).keys() - holders([stepped]).keys() if len(optimizers) > 1 else set()
+        layers.set_strength(controls()[1], others)
+
     with ExitStack() as hooks:
         hooks.callback(layers.set_strength, 0.0)
         for each in optimizers:
             hooks.callback(ScaledRate(that_steps(each), lambda: controls()[0]).remove)
         if on_step is not None:
-            hooks.callback(after_steps(optimizers[-1], on_step).remove)
+            hooks.enter_context(after_steps(optimizers[-1], on_step))
         for each in optimizers if renormalise else ():
-            hooks.callback(after_steps(each, lambda: layers.set_strength(controls()[1])).remove)
+            hooks.enter_context(after_steps(each, partial(update_layers, each)))
         return hooks.pop_all()
 
 
@@ -91,6 +98,8 @@ class Swarm(LoopMember):
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
+        if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
+            raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
         optimizers = listed(optimizer)
         trained = {each for each in model.parameters() if each.requires_grad}
         if trained and trained.isdisjoint(holders(optimizers)):

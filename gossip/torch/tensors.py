@@ -122,6 +122,8 @@ class Tensors:
     def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
         own = self._own(piece)
         for part, given in zip(own, _split(torch.from_numpy(exact), own), strict=True):
+            if part.dtype == torch.float64:  # a value that has not changed keeps its further digits
+                given = torch.where(part.cpu().float() == given, part.cpu(), given)
             part.copy_(given)
         _round(exact, rounded, own[0].dtype)
 

@@ -19,8 +19,6 @@ from pathlib import Path
 from typing import Any
 
 CHECKOUT = Path(__file__).parents[2]
-# Without a checkout's folder datasets/, which would be taken for Hugging Face's package.
-PACKAGES = [place for place in sys.path if not (Path(place) / "datasets" / "mnist.toml").exists()]
 PRELOADED = ("gossip.torch.hooks", "torch._dynamo", "transformers.trainer", "peft", "lightning")
 
 
@@ -44,13 +42,12 @@ class Process:
 
 class ForkServer:
     def __init__(self, folder: Path) -> None:
-        """folder: an empty one."""
-        (folder / "gossip").symlink_to(CHECKOUT / "gossip")
+        """folder: an empty one. Scripts can import what those in the checkout's top folder can, datasets/ too."""
         self._processes: list[Process] = []
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self._server = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno()), str(folder), *PACKAGES],
+                [sys.executable, __file__, str(theirs.fileno()), str(CHECKOUT), *sys.path],
                 cwd=folder,
                 env=os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
                 pass_fds=[theirs.fileno()],

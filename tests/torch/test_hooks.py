@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import sys
 import threading
 import time
 from pathlib import Path
@@ -15,7 +14,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 from gossip.errors import GossipError  # noqa: E402
 from gossip.torch import hooks, join  # noqa: E402
-from tests.torch.fork_server import CHECKOUT, PACKAGES, ForkServer, Process  # noqa: E402
+from tests.torch.fork_server import CHECKOUT, ForkServer, Process  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 X = torch.rand(256, 4, generator=torch.Generator().manual_seed(1))
@@ -39,9 +38,8 @@ def is_right(model: Any) -> bool:
         return float(((model(X, Y)["logits"] - Y) ** 2).mean()) < 0.01
 
 
-def test_hugging_face_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hugging_face_trainer(tmp_path: Path) -> None:
     """The swarm makes 600 steps where the trainer has planned 5,000: it ends then, and its rate falls to 0."""
-    monkeypatch.setattr(sys, "path", PACKAGES)
     transformers = pytest.importorskip("transformers")
     callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
     arguments = transformers.TrainingArguments(
@@ -217,9 +215,8 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def test_an_interrupted_trainer_leaves_and_can_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_trainer_leaves_and_can_go_on(tmp_path: Path) -> None:
     """Trainer tells its callbacks nothing of Ctrl-C: the member stayed, and the notebook's cell could not run again."""
-    monkeypatch.setattr(sys, "path", PACKAGES)
     transformers = pytest.importorskip("transformers")
 
     class StopButton(transformers.TrainerCallback):  # type: ignore[misc]
@@ -415,9 +412,8 @@ def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert max(rate, others_rate) < 0.003, "the schedule ends with the run"
 
 
-def test_only_adapters_are_exchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     """LoRA beside a pretrained model: members end with one adapter, and the model under it stays as it was."""
-    monkeypatch.setattr(sys, "path", PACKAGES)
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
 
     def adapted(seed: int) -> Any:
@@ -493,9 +489,8 @@ def invited(member: Process) -> list[str]:
     return line.split()[3:]
 
 
-def test_the_example_with_a_language_model(forks: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_example_with_a_language_model(forks: ForkServer, tmp_path: Path) -> None:
     """Two members run it as its first lines say, each on a text of its own."""
-    monkeypatch.setattr(sys, "path", PACKAGES)
     transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
     pytest.importorskip("peft")
     letters = tokenizers.Tokenizer(tokenizers.models.WordLevel({each: n for n, each in enumerate("?abcdefgh")}, "?"))

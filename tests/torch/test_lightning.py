@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 lightning = pytest.importorskip("lightning")
 
 from gossip.rule import Rule  # noqa: E402
-from gossip.torch import join  # noqa: E402
+from gossip.torch import join, lightning_hooks  # noqa: E402
 from gossip.torch.hooks import lightning_callback  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
@@ -154,6 +155,96 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
         done.result()
     moved = (module.backbone.weight - Module().backbone.weight).abs().max()
     assert moved > 0.005 and (module.backbone.weight - other.backbone.weight).abs().max() < 0.2 * moved
+
+
+class FourMembers:
+    """Stands in for a swarm in which three others step as fast as this member. Its final mean has a bias of 7."""
+
+    members, steps_before = 4, 0
+
+    def __init__(self, model: Any, optimizers: Any, ticket: str, steps: int) -> None:
+        self.model, self.total_steps, self.steps = model, steps, self.steps_before
+        optimizers[0].register_step_post_hook(lambda *_: setattr(self, "steps", self.steps + 4))
+
+    progress = property(lambda self: min(1.0, self.steps / self.total_steps))
+    is_over = property(lambda self: self.progress == 1)
+
+    def log(self, loss: Any) -> None:
+        self.model.reported = loss.item()
+
+    def __exit__(self, *_: Any) -> None:
+        self.model.head.bias.data.fill_(7.0)
+
+
+class Scheduled(Module):
+    """Has a cosine schedule of 8 epochs, and notes its rates and validations."""
+
+    def __init__(self, shuffles: bool = True) -> None:
+        super().__init__()
+        self.shuffles, self.rates, self.validated = shuffles, [], []
+
+    def training_step(self, batch: Any, number: int) -> Any:
+        self.rates.append(self.optimizers().param_groups[0]["lr"])
+        self.last_loss = (loss := super().training_step(batch, number)).item()
+        return loss
+
+    def train_dataloader(self) -> Any:
+        return torch.utils.data.DataLoader(super().train_dataloader().dataset, 8, shuffle=self.shuffles)
+
+    def val_dataloader(self) -> Any:
+        return torch.utils.data.DataLoader(X, 128)
+
+    def validation_step(self, batch: Any) -> None:
+        self.validated.append(self.current_epoch)
+
+    def configure_optimizers(self) -> Any:
+        return [optimizer := super().configure_optimizers()], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 8)]
+
+
+@pytest.fixture
+def among_four(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(lightning_hooks, "join", FourMembers)
+    return lambda *given, **more: fit(*given, lightning_callback(has_own_data=True), num_sanity_val_steps=0, **more)
+
+
+COSINE = [0.015 * (1 + math.cos(math.pi * epoch / 8)) for epoch in range(8)]
+LIMITS = [
+    {"max_steps": 128},
+    {"max_steps": 128, "max_epochs": 1000, "min_steps": 100},
+    {"max_epochs": 8, "min_epochs": 8},
+]
+
+
+@pytest.mark.parametrize("shuffles", [True, False])
+@pytest.mark.parametrize("limits", LIMITS)
+def test_epochs_are_those_of_the_swarm(among_four: Any, limits: Any, shuffles: bool) -> None:
+    trainer = among_four(module := Scheduled(shuffles), check_val_every_n_epoch=4, **limits)
+    assert list(dict.fromkeys(module.rates)) == pytest.approx(COSINE)
+    assert module.validated == [3, 7]
+    assert trainer.global_step == 32 and module.head.bias == 7, "no step follows the final mean"
+    assert shuffles or len(set().union(*module.seen.values())) == 128, "data in a fixed order are read to their end"
+    assert all(getattr(trainer, name) == value for name, value in limits.items())
+    assert (trainer.check_val_every_n_epoch, trainer.val_check_batch) == (4, 16)
+
+
+def test_a_latecomer_skips_epochs(among_four: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FourMembers, "steps_before", 84)
+    among_four(module := Scheduled(), max_epochs=8)
+    assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
+
+
+@pytest.mark.parametrize(("shuffles", "has_norm"), [(True, False), (True, True), (False, True)])
+def test_weights_are_averaged_over_the_swarms_epochs(among_four: Any, shuffles: bool, has_norm: bool) -> None:
+    module, averaging = Scheduled(shuffles), lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 5)
+    module.backbone = torch.nn.Sequential(module.backbone, *[norm := torch.nn.BatchNorm1d(8)] * has_norm)
+    among_four(module, averaging, max_epochs=8)
+    assert averaging.n_averaged == 4 and module.head.bias == averaging._average_model.head.bias
+    assert norm.num_batches_tracked == 16 * has_norm and norm.momentum == 0.1
+
+
+def test_accumulation_does_not_divide_the_reported_loss(among_four: Any) -> None:
+    among_four(module := Scheduled(), max_epochs=2, accumulate_grad_batches=4)
+    assert module.reported == pytest.approx(module.last_loss)
 
 
 STRATEGY = """

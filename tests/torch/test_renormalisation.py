@@ -12,10 +12,13 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
 import gossip.torch as swarms  # noqa: E402
 from gossip.models.layout import named_parameters  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
+from gossip.torch.swarm import hook_steps  # noqa: E402
 from gossip.training.building import model_of  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
@@ -56,6 +59,74 @@ def test_copies_are_plain_and_it_is_announced_once(capsys: pytest.CaptureFixture
         assert (type(model[0]) is nn.BatchNorm1d) != is_on
     assert type(copy.deepcopy(model)[0]) is type(pickle.loads(pickle.dumps(model))[0]) is nn.BatchNorm1d
     assert capsys.readouterr().err.count("renormalise=False") == 1
+
+
+class WithActivation(nn.BatchNorm1d):
+    """Calls the function itself, as timm's layers do."""
+
+    def forward(self, x):
+        means, variances = self.running_mean, self.running_var
+        return nn.functional.batch_norm(x, means, variances, self.weight, self.bias, self.training).relu()
+
+
+class Shifted(nn.BatchNorm1d):
+    def forward(self, x):
+        return super().forward(x + 0.5)
+
+
+@pytest.mark.parametrize("kind", [WithActivation, Shifted])
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_layers_with_their_own_forward_are_renormalised(kind: type, is_compiled: bool) -> None:
+    layer, inputs = kind(3), 1.5 * torch.randn(32, 3) + 1
+    Renormalisation(layer).set_strength(1.0)
+    call = torch.compile(layer, backend="eager", fullgraph=True) if is_compiled else layer
+    assert torch.allclose(call(inputs), kind(3).eval()(inputs), atol=1e-4)
+
+
+@pytest.mark.parametrize("kind", [nn.BatchNorm1d, WithActivation])
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_checkpointing_gives_the_same_gradients(kind: type, is_reentrant: bool) -> None:
+    """Also with two batches, and another optimizer's step, before the backward pass."""
+    gradients = []
+    for call in lambda model, x: model(x), lambda model, x: checkpoint(model, x, use_reentrant=is_reentrant):
+        torch.manual_seed(1)
+        model = nn.Sequential(nn.Linear(3, 8), kind(8), nn.Tanh(), nn.Linear(8, 1))
+        own, other = (torch.optim.SGD(each.parameters()) for each in (model, nn.Linear(1, 1)))
+        with hook_steps(model, [own, other], lambda: (1.0, 1.0), None):
+            own.step()
+            assert type(model[1]) is not kind
+            loss = sum(call(model, x).square().mean() for x in 2 * torch.randn(2, 16, 3, requires_grad=True) + 1)
+            other.step()
+            loss.backward()
+        gradients.append([each.grad for each in model.parameters()])
+    torch.testing.assert_close(*gradients)
+
+
+@pytest.mark.parametrize("kind", [nn.BatchNorm1d, WithActivation])
+@pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
+def test_a_switched_model_can_be_converted(kind: type, convert) -> None:
+    model, inputs = nn.Sequential(kind(3)), torch.randn(8, 3) + 1
+    (renormalisation := Renormalisation(model)).set_strength(1.0)
+    convert(model)(inputs)
+    renormalisation.set_strength(1.0)
+    assert torch.allclose(convert(model.eval())(inputs), expected := model(inputs))
+    renormalisation.set_strength(1.0)
+    assert torch.allclose(model.train()(inputs), expected, atol=1e-4)
+
+
+def test_settings_that_change_later_count() -> None:
+    layer, inputs = nn.BatchNorm1d(3), torch.randn(2, 8, 3) + 1
+    Renormalisation(layer).set_strength(1.0)
+    torch.optim.swa_utils.update_bn(inputs, layer)
+    layer.track_running_stats = False
+    assert torch.equal(layer(inputs[0]), nn.BatchNorm1d(3)(inputs[0]))
+    assert torch.allclose(layer.running_mean, inputs.mean((0, 1)))
+
+
+def test_layers_that_are_left_alone_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
+    layers = nn.BatchNorm1d(2), nn.SyncBatchNorm(2), nn.BatchNorm1d(2, momentum=None), nn.BatchNorm1d(2).eval()
+    Renormalisation(nn.Sequential(*layers)).set_strength(1.0)
+    assert "2 of the 3 layers cannot" in capsys.readouterr().err
 
 
 def test_the_kernels_gradients_are_those_of_pytorch() -> None:

@@ -1,0 +1,65 @@
+"""Calls the user's code without changing the state of the user's program."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossip.errors import SpecError
+
+
+@contextmanager
+def random_state_kept(model: nn.Module) -> Iterator[None]:
+    """Restores the global generators of Python, NumPy and PyTorch, and those of the model's CUDA devices."""
+    python, numpy = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(list({each.device for each in model.parameters() if each.is_cuda})):
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)
+
+
+def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
+    """The user's loss, in evaluation mode and without gradients if it allows that. Raises SpecError if it always fails.
+
+    A physics-informed loss needs gradients, and detection models return a loss only in training mode.
+    """
+    for is_training, has_gradients in (False, False), (False, True), (True, True):
+        with _model_kept(model), random_state_kept(model), torch.set_grad_enabled(has_gradients):
+            for each in model.modules():
+                each.training &= is_training  # `eval` may be overridden to do more, such as merging LoRA's weights
+            try:
+                found = loss()
+                return float(found.detach() if isinstance(found, torch.Tensor) else found)
+            except Exception as error:
+                failure = error
+    raise SpecError(
+        f"loss= has raised {failure!r}; expected a function without arguments that returns one number. Correct it, or "
+        "join without it"
+    ) from failure
+
+
+@contextmanager
+def _model_kept(model: nn.Module) -> Iterator[None]:
+    """Restores each layer's mode, the gradients and the buffers."""
+    modes = [(each, each.training) for each in model.modules()]
+    gradients = [(each, each.grad) for each in model.parameters()]
+    buffers = [(each, each.clone()) for each in model.buffers() if each.layout == torch.strided]
+    for each, _ in gradients:
+        each.grad = None
+    try:
+        yield
+    finally:
+        for layer, mode in modes:
+            layer.training = mode
+        for each, gradient in gradients:
+            each.grad = gradient
+        for buffer, values in buffers:
+            if buffer.shape == values.shape and not torch.equal(buffer, values):
+                buffer.data.copy_(values)

@@ -1,0 +1,289 @@
+"""Joining a swarm changes nothing else in a PyTorch program."""
+
+from __future__ import annotations
+
+import random
+import warnings
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from torch import nn, optim  # noqa: E402
+from torch.optim import lr_scheduler  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from gossip.errors import SpecError  # noqa: E402
+from gossip.torch import join  # noqa: E402
+from gossip.torch.hooks import follow, lightning_callback, trainer_callback  # noqa: E402
+from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
+LISTEN, EPOCHS, STEPS = "tcp://127.0.0.1:0", 3, 12
+
+
+class Plain:
+    """An ordinary training program. Each subclass differs in one habit."""
+
+    def __init__(self) -> None:
+        for seed in torch.manual_seed, np.random.seed, random.seed:
+            seed(1)
+        self.model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Tanh(), nn.Linear(8, 1))
+        self.loader = torch.utils.data.DataLoader(X, 8, shuffle=True)
+        self.optimizer = self.prepare()
+        parts = [lr_scheduler.LinearLR(self.optimizer), lr_scheduler.CosineAnnealingLR(self.optimizer, STEPS)]
+        self.schedule, self.rates = lr_scheduler.ChainedScheduler(parts), []
+
+    def prepare(self) -> Any:
+        return optim.SGD(self.model.parameters(), 0.05, momentum=0.9, weight_decay=0.01, nesterov=True)
+
+    def loss(self, x: Any) -> Any:
+        self.rates.append(float(self.optimizer.param_groups[0]["lr"]))
+        return (self.predict(x + random.random() * np.random.rand()) - x[:, :1]).square().mean()
+
+    def predict(self, x: Any) -> Any:
+        return self.model(x)
+
+    def backward(self, x: Any) -> Any:
+        self.optimizer.zero_grad()
+        (loss := self.loss(x)).backward()
+        return loss
+
+    def step(self, x: Any) -> None:
+        self.backward(x)
+        self.optimizer.step()
+
+    def run(self, folder: Path, place: dict[str, Any]) -> None:
+        """place: arguments of `join`; empty for no swarm."""
+        with join(self.model, self.optimizer, steps=STEPS, **place) if place else nullcontext() as swarm:
+            for epoch in range(EPOCHS):
+                with swarm.mean() if swarm else nullcontext():
+                    assert not swarm or swarm.saved().steps == epoch * STEPS // EPOCHS
+                for x in self.loader:
+                    self.step(x)
+                    self.schedule.step()
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "values": {name: each.tolist() for name, each in self.model.state_dict().items()},
+            "gradients": [each.grad is not None and each.grad.tolist() for each in self.model.parameters()],
+            "modes": [(type(each), each.training) for each in self.model.modules()],
+            "schedule": (self.rates, self.schedule.state_dict()),
+            "random": (torch.get_rng_state().tolist(), np.random.get_state()[2], random.getstate()),
+        }
+
+
+class Dampening(Plain):
+    def prepare(self) -> Any:
+        return optim.SGD(self.model.parameters(), 0.05, momentum=0.9, dampening=0.5)
+
+
+class TensorRate(Plain):
+    def prepare(self) -> Any:
+        return optim.AdamW([{"params": each} for each in self.model.parameters()], torch.tensor(0.01))
+
+
+class FrozenNorm(Plain):
+    def prepare(self) -> Any:
+        self.model[1:3].eval().requires_grad_(False)
+        return optim.Adam(self.model.parameters(), 0.01)
+
+
+class Unfreezing(FrozenNorm):
+    def step(self, x: Any) -> None:
+        self.model[1].requires_grad_(len(self.rates) > 5)
+        super().step(x)
+
+
+class Checkpointing(Plain):
+    def predict(self, x: Any) -> Any:
+        return checkpoint(self.model, x, use_reentrant=False)
+
+
+class MixedPrecision(Plain):
+    def step(self, x: Any) -> None:
+        self.optimizer.zero_grad()
+        scaler = torch.amp.GradScaler("cpu")
+        for part in x.chunk(2):
+            with torch.autocast("cpu"):
+                loss = self.loss(part)
+            scaler.scale(loss).backward()
+        scaler.unscale_(self.optimizer)
+        nn.utils.clip_grad_norm_(self.model.parameters(), 0.5)
+        scaler.step(self.optimizer)
+
+
+class Bfloat16(Plain):
+    def prepare(self) -> Any:
+        return optim.AdamW(self.model.bfloat16().parameters(), 0.01)
+
+    def predict(self, x: Any) -> Any:
+        return self.model(x.bfloat16())
+
+
+class PhysicsInformed(Plain):
+    def prepare(self) -> Any:
+        return optim.LBFGS(self.model.double().parameters(), 0.05, max_iter=2)
+
+    def predict(self, x: Any) -> Any:
+        x = x.double().requires_grad_()
+        return torch.autograd.grad(self.model(x).sum(), x, create_graph=True)[0]
+
+    def step(self, x: Any) -> None:
+        self.optimizer.step(lambda: self.backward(x))
+
+
+class OwnOptimizer(Plain):
+    def prepare(self) -> Any:
+        class Subclass(optim.SGD):
+            def step(self) -> None:
+                super().step()
+
+        return Subclass(super().prepare().param_groups)
+
+
+class MediumSize(Plain):
+    def prepare(self) -> Any:
+        self.model[4] = nn.Linear(8, 60_000)
+        return super().prepare()
+
+
+class Private(Plain):
+    def prepare(self) -> Any:
+        opacus = pytest.importorskip("opacus")
+        self.model[1] = nn.LayerNorm(8)
+        self.model = opacus.GradSampleModule(self.model)
+        settings = {"noise_multiplier": 0.5, "max_grad_norm": 1.0, "expected_batch_size": 8}
+        return opacus.optimizers.DPOptimizer(super().prepare(), **settings)
+
+
+class Lightning(Plain):
+    interval = "step"
+
+    def settings(self, callbacks: Any) -> dict[str, Any]:
+        return {"max_epochs": EPOCHS}
+
+    def run(self, folder: Path, place: dict[str, Any]) -> None:
+        lightning, loop = pytest.importorskip("lightning"), self
+
+        class Module(lightning.LightningModule):
+            def training_step(self, x: Any) -> Any:
+                return loop.loss(x)
+
+            def configure_optimizers(self) -> Any:
+                return [loop.optimizer], [{"scheduler": loop.schedule, "interval": loop.interval}]
+
+        module, settings = Module(), self.settings(lightning.pytorch.callbacks)
+        module.model = self.model
+        settings.setdefault("callbacks", []).extend([lightning_callback(**place)] if place else [])
+        lightning.Trainer(
+            accelerator="cpu", logger=lightning.pytorch.loggers.CSVLogger(folder), log_every_n_steps=0,
+            enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, **settings,
+        ).fit(module, self.loader)  # fmt: skip
+
+
+class LightningWithTwoLimits(Lightning):
+    interval = "epoch"
+
+    def settings(self, callbacks: Any) -> dict[str, Any]:
+        self.loader = torch.utils.data.DataLoader(X, 8, shuffle=True, generator=torch.Generator().manual_seed(1))
+        return {"max_steps": 7, "max_epochs": 1000, "accumulate_grad_batches": 3}
+
+
+class LightningWithWeightAveraging(Lightning):
+    interval = "epoch"
+
+    def settings(self, callbacks: Any) -> dict[str, Any]:
+        return {"max_epochs": 5, "callbacks": [callbacks.StochasticWeightAveraging(0.01, 3)]}
+
+
+class HuggingFace(Plain):
+    def run(self, folder: Path, place: dict[str, Any]) -> None:
+        transformers, callback = pytest.importorskip("transformers"), trainer_callback(**place)
+        arguments = transformers.TrainingArguments(
+            str(folder), num_train_epochs=EPOCHS, report_to=[], save_strategy="no", use_cpu=True, disable_tqdm=True
+        )
+        trainer = transformers.Trainer(
+            self.model, arguments, train_dataset=[{"input": x} for x in X], callbacks=[callback] if place else [],
+            optimizers=(self.optimizer, self.schedule),
+        )  # fmt: skip
+        trainer.compute_loss = lambda model, batch, **_: self.loss(batch["input"])
+        trainer.train()
+
+
+def with_subclasses(kind: type) -> list[type]:
+    return [kind, *(each for child in kind.__subclasses__() for each in with_subclasses(child))]
+
+
+@pytest.mark.parametrize("kind", with_subclasses(Plain))
+def test_a_swarm_of_one_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: Any) -> None:
+    """Bit for bit, and without a new warning."""
+    states, warned = [], []
+    for place in {}, {"listen": LISTEN, "folder": tmp_path / "run"}:
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as said:
+            (loop := kind()).run(tmp_path, place)
+        states.append(loop.state())
+        warned.append({str(each.message) for each in said if issubclass(each.category, UserWarning)})
+    assert [name for name, each in states[0].items() if each != states[1][name]] == []
+    assert warned[1] <= warned[0] and "gossip:" not in capsys.readouterr().err
+
+
+class Detector(Plain):
+    def predict(self, x: Any) -> Any:
+        return self.model(x) if self.model.training else "boxes"
+
+
+@pytest.mark.parametrize("kind", [FrozenNorm, PhysicsInformed, Detector])
+def test_a_newcomers_loss_leaves_no_trace(tmp_path: Path, kind: Any) -> None:
+    first, loop = kind(), kind()
+    loop.backward(X)
+    before = loop.state()
+    with (
+        join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
+        join(loop.model, loop.optimizer, swarm.ticket, listen=LISTEN, folder=tmp_path / "b", loss=lambda: loop.loss(X)),
+    ):
+        after = loop.state()
+    assert len(loop.rates) > 1, "the loss was called"
+    assert all(before[name] == after[name] for name in ("modes", "gradients", "random"))
+    assert before["values"]["1.num_batches_tracked"] == after["values"]["1.num_batches_tracked"]
+
+
+def test_what_cannot_join_is_named(tmp_path: Path) -> None:
+    first, loop, place = Plain(), Plain(), {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
+    with pytest.raises(SpecError, match="steps of a Sequential cannot be counted"):
+        join(loop.model, loop.model, **place)
+    with pytest.raises(SpecError, match="lazy layers"):
+        join(lazy := nn.LazyLinear(2), optim.SGD(lazy.parameters()), **place)
+    with (
+        join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
+        pytest.raises(SpecError, match="loss= has raised TypeError"),
+    ):
+        join(loop.model, loop.optimizer, swarm.ticket, loss=loop.loss, **place)
+
+
+def test_a_rate_that_groups_share_is_scaled_once() -> None:
+    weights, rate = [nn.Parameter(torch.zeros(())) for _ in range(3)], torch.tensor(0.5)
+    optimizer = optim.SGD([{"params": each} for each in weights], rate)
+    ScaledRate(optimizer, lambda: 4.0)
+    sum(weights).backward()
+    optimizer.step()
+    assert [each.item() for each in weights] == [-2.0] * 3
+    assert rate == 0.5 and all(group["lr"] is rate for group in optimizer.param_groups)
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_chained_schedule_follows_the_swarm_and_stays_at_its_end() -> None:
+    plain, member = Plain().schedule, Plain().schedule
+    for _ in range(STEPS // 2):
+        plain.step()
+    follow(member, 0.5, STEPS)
+    assert member.get_last_lr() == plain.get_last_lr()
+    for _ in range(4):
+        follow(member, 1.0, STEPS)
+        member.step()
+    assert member.get_last_lr() == [0.0]
