@@ -86,7 +86,7 @@ class LoopMember:
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0
         self._process = os.getpid()
-        self._asked = 0
+        self._asked, self._is_alone = 0, False
         self._join(model, options, lock)
         try:
             if self._model.names != model.names and not self._model.frozen.matches_by_sketch(self._node.others):
@@ -392,6 +392,12 @@ class LoopMember:
             raise GossipError(
                 f"the model holds invalid numbers after {self._trainer.steps:,} steps, so it has left the swarm; "
                 "a smaller learning rate may help"
+            )
+        was_alone, self._is_alone = self._is_alone, self._node.is_left_alone
+        if self._is_alone and not was_alone and not self._node.is_over:
+            self._node.notify(
+                "all other members have left, and this one trains on alone. If their data were different, the model "
+                "forgets them: save it now, or stop while swarm.members is 1"
             )
         self._follow_unfreezing()
 

@@ -28,12 +28,15 @@ from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.trainer import LoopTrainer, Take
+from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
+from gossip.net.virtual_networks import virtual_network
 from gossip.observe import Silent
+from gossip.protocol.ending import stopping
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FragmentRequest, Status
+from gossip.protocol.interface.messages import FragmentRequest, State, Status
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
@@ -49,6 +52,8 @@ SETTLE_S = 120.0  # for an exchange of the final averaging; the node itself give
 ANSWER_S = 5.0  # for the result of a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
+RESTART_S = 15.0  # without a link before the user is told, where members may be restarting to unfreeze parameters
+RESTARTS = "it restarts to exchange unfrozen parameters"
 TICKET_EVERY_S = 1.0  # until it names the present members again
 
 
@@ -99,6 +104,8 @@ class BackgroundNode:
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
+        self.is_left_alone = False  # all other members have left a run that is not over
+        self._linked_at, self._said_cut_off = time.monotonic(), False
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -130,7 +137,7 @@ class BackgroundNode:
 
     def stop_to_restart(self) -> None:
         """End without telling the others: they would wait for minutes before they dial a member that has left."""
-        self._call(lambda engine: setattr(engine, "finished", "it restarts to exchange unfrozen parameters"))
+        self._call(lambda engine: setattr(engine, "finished", RESTARTS))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
@@ -258,7 +265,7 @@ class BackgroundNode:
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
-            if result.get("cut_off_from"):
+            if result.get("cut_off_from") and engine.finished != RESTARTS:
                 self._options.on_notice(
                     "this member has ended cut off from the others, so its model is not the swarm's"
                 )
@@ -290,6 +297,10 @@ class BackgroundNode:
         if self._frozen.possible:
             self.unfrozen |= self._frozen.wanted([member.status for member in alive])
         if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
+            left = [each for each in node.membership.members.gone() if each.key in self.members]
+            self.is_left_alone = not self.others and any(
+                m.state == State.LEFT and not stopping.has_ended(m) for m in left
+            )
             self.members = members
         if time.monotonic() >= self._ticket_at:
             self._ticket_at = time.monotonic() + TICKET_EVERY_S
@@ -302,10 +313,15 @@ class BackgroundNode:
                 self._counting.notify()
 
     def _notify_if_cut_off(self, members: int) -> None:
-        if members and not self.cut_off_from:
-            self._options.on_notice("no link to any other member: this one is cut off, and keeps trying to reach them")
-        elif self.cut_off_from and not members:
-            self._options.on_notice("this member is no longer cut off")
+        if not members:
+            if self._said_cut_off:
+                self.notify("this member is no longer cut off")
+            self._linked_at, self._said_cut_off = time.monotonic(), False
+        elif not self._said_cut_off and (not self._frozen.possible or time.monotonic() > self._linked_at + RESTART_S):
+            self._said_cut_off = True
+            self.notify(
+                "no link to any other member: this one is cut off, trains alone, and keeps trying to reach them"
+            )
         self.cut_off_from = members
 
     def _renew_ticket(self, node: Node) -> None:
@@ -348,6 +364,8 @@ class BackgroundNode:
         own = [(transport.address, transport.key)] if transport.address else []
         self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
+        if not live.entry.seeds and virtual_network() and (note := ticket_note([transport.address])):
+            self.notify(note)
         live.open_log("node", Silent(), shard=0)
         return live
 

@@ -364,6 +364,20 @@ def test_a_member_says_when_it_is_cut_off(tmp_path: Path, monkeypatch: pytest.Mo
     assert "this one is cut off" in said[0] and "its model is not the swarm's" in said[-1]
 
 
+def test_a_member_says_once_that_it_is_left_alone(tmp_path: Path) -> None:
+    said: list[str] = []
+    with LoopMember(model(Weights()), options(tmp_path / "a", on_notice=said.append), 10**6, "a") as first:
+        first.step()
+        with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "b"):
+            wait_until(lambda: first.members == 2)
+            first.step()
+        wait_until(lambda: first.members == 1)
+        assert not said, "not before it trains alone"
+        first.step()
+        first.step()
+    assert len(said) == 1 and "trains on alone" in said[0]
+
+
 def test_steps_are_a_whole_number(tmp_path: Path) -> None:
     for wrong in (0, 1e5, "100"):
         with pytest.raises(GossipError, match="steps: expected the number of"):

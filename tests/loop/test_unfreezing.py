@@ -16,6 +16,7 @@ from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.member import LoopMember
 from gossip.loop.sketches import are_near, sketch
 from gossip.loop.user_model import UserModel
+from gossip.protocol import isolation
 from tests.loop.numbers import Weights, model, options
 
 
@@ -48,17 +49,21 @@ def step_until(is_so: Callable[[], bool], *both: LoopMember) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", ["tcp://127.0.0.1:0", "none"])
 @pytest.mark.parametrize("who", [(0,), (1,), (0, 1)])
-def test_members_find_each_other_again(tmp_path: Path, listen: str, who: tuple[int, ...]) -> None:
+def test_members_find_each_other_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, who: tuple[int, ...]
+) -> None:
     """Also where both unfreeze in the same step, and where the second one only dials out, as behind NAT."""
-    networks = Network(), Network()
-    with LoopMember(networks[0].exchanged(), options(tmp_path / "a"), 10**7, "a") as first:
-        given = replace(options(tmp_path / "b", first.ticket), listen=listen)
+    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
+    networks, said = (Network(), Network()), []
+    with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=said.append), 10**7, "a") as first:
+        given = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=said.append)
         with LoopMember(networks[1].exchanged(), given, 0, "b") as other:
             step_until(lambda: first.members == other.members == 2, first, other)
             networks[who[0]].w[700:] += 0.01
             for number in who:
                 networks[number].is_thawed = True
             step_until(lambda: all(abs(each.w[700:].mean() - 1.005) < 0.002 for each in networks), first, other)
+            assert not said
 
 
 @pytest.mark.slow
