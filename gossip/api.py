@@ -17,7 +17,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from gossip.data.sources.from_frame import is_frame
+from gossip.data.sources.from_frame import has_named_columns
 from gossip.data.sources.opening import is_own_data
 from gossip.deploy.local import Launcher
 from gossip.errors import GossipError, NetworkError, SpecError
@@ -31,6 +31,7 @@ from gossip.observe import read_events
 from gossip.rule import Rule
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_notes
+from gossip.runs.swarmfile import read_swarm_file
 from gossip.runs.timeline import moments_of
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.sim.bad_members import bad_members
@@ -38,6 +39,7 @@ from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.spec import Experiment, from_table, is_known, load
+from gossip.spec.changed_data import with_current_data
 from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
@@ -118,6 +120,7 @@ def experiment(
     Or data of your own: a path that `gossip train` takes, an array of n images, or a list of picture files, PIL images
     or arrays of any sizes; their labels follow as the second argument, or both come as a pair. Or a DataFrame; if it
     has a column of labels, they need not follow. It is prepared in gossip's cache, and the settings are chosen for it.
+    A structured array and a list of named rows are read like a DataFrame. A text after a path is its `--label`.
 
     changes: values that win over those, by key: {"train.samples": 100_000}. nodes: how many shards data of your own is
     split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
@@ -129,8 +132,15 @@ def experiment(
     if isinstance(source, Experiment):
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
-        return source
-    if hasattr(source, "iloc") and (changes is None or isinstance(changes, Mapping)):  # a DataFrame with its labels
+        return with_current_data(source, _say)
+    has_labels = changes is not None and not isinstance(changes, Mapping)
+    if has_labels and isinstance(source, Mapping) and "data" not in source:  # columns by name
+        return experiment_for(source, changes, nodes, None, backbone)
+    if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
+        return experiment_for(Path(source), changes, nodes, None, backbone)
+    is_pair = isinstance(source, Sequence) and len(source) == 2
+    is_table = not (is_pair or isinstance(source, Mapping)) and has_named_columns(source)
+    if is_table and (changes is None or isinstance(changes, Mapping)):  # with its labels
         return experiment_for(source, None, nodes, changes, backbone)
     if not isinstance(source, str | Path | Mapping):
         if changes is not None and not isinstance(changes, Mapping):
@@ -143,7 +153,8 @@ def experiment(
     if not isinstance(source, Mapping) and not is_known(source) and is_own_data(Path(source)):
         return experiment_for(Path(source), None, nodes, changes, backbone)
     changes = {**(changes or {}), "model.backbone": backbone} if backbone else changes
-    return from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
+    found = from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
+    return with_current_data(found, _say)
 
 
 def train(
@@ -165,7 +176,7 @@ def train(
     finished.
     """
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
-    wanted = with_features(wanted, lambda text: print(text, file=sys.stderr))
+    wanted = with_features(wanted, _say)
     run_dir = Path(folder) if folder is not None else None
     listener = Listener(wanted.name, on_progress)
     launcher = Launcher(wanted, nodes=_count(nodes), run_dir=run_dir, console=listener)
@@ -200,9 +211,13 @@ def begin(
     `gossip node`. folder: where to keep the run. Ctrl-C leaves the swarm, and returns too. Raises GossipError.
     """
     options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
-    wanted = begin_with(replace(_own(data, labels), backbone=backbone), classes, time)
-    own = Own(data=Path(wanted.node.data_dir))
-    return _take_part(wanted, replace(options, own=own), folder, on_progress, on_ticket)
+    options = replace(options, classes=tuple(classes), time=time, anew="call gossip.begin with another folder")
+    own = replace(_own(data, labels), backbone=backbone)
+    if folder is not None and read_swarm_file(Path(folder)) is not None:
+        return _take_part(None, replace(options, own=own), folder, on_progress, on_ticket)
+    wanted = begin_with(own, classes, time)
+    options = replace(options, brought=own.path, label=own.label)
+    return _take_part(wanted, options, folder, on_progress, on_ticket)
 
 
 def join(
@@ -260,7 +275,7 @@ def simulate(
     """
     conditions, tuning = _conditions(preset, figures), _tuning(rule)
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
-    wanted = with_features(wanted, lambda text: print(text, file=sys.stderr))
+    wanted = with_features(wanted, _say)
     plan = Plan(
         nodes=_count(nodes),
         seed=seed,
@@ -381,10 +396,16 @@ class Swarm:
 # -- How it is done ------------------------------------------------------------------------------------
 
 
+def _say(line: str) -> None:
+    print(line, file=sys.stderr)
+
+
 def _own(data: Images | str | Path, labels: Images | None) -> Own:
     if isinstance(data, str | Path):
-        return Own(data=Path(data))
-    if labels is None and not is_frame(data):
+        if not isinstance(labels, str | None):
+            raise SpecError(f"labels: {data} has its own; expected none, or the name of their column")
+        return Own(data=Path(data), label=labels or "")
+    if labels is None and not has_named_columns(data):
         raise SpecError("images without labels; expected both, or the path of a folder or a table")
     return Own(data=(data, labels))
 

@@ -51,6 +51,7 @@ as_json = click.option("--json", "as_json", is_flag=True, help="Print the result
 data_dir = click.option("--data-dir", default="", help="Folder that holds the data files.")
 run_dir = click.option("--run-dir", type=click.Path(path_type=Path), help="Folder for the run.  [default: runs/NAME]")
 
+DATA_TWICE = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
@@ -184,7 +185,7 @@ def node(
     swarm, even if you have no foxes, and `gossip node --join TICKET my-pictures` joins it.
 
     An interrupted run is resumed where it stopped: the run in --run-dir, or else the newest one in runs/ that belongs
-    to SPEC or to the ticket's swarm.
+    to SPEC or to the ticket's swarm. DATA is read again. Options that a run cannot change need --fresh.
 
     Example, for days on an unattended machine: gossip node experiment.toml --detach
     """
@@ -206,10 +207,15 @@ def node(
     brought = spec if spec and not is_known(spec) and is_own_data(spec) else None
     if (classes or time) and (ticket or not brought):
         raise click.UsageError("--classes and --time go with DATA that begins a swarm: gossip node DATA --classes a,b")
-    if same_as and not (ticket and brought):
+    if brought and not ticket and not fresh:
+        run_dir = run_dir or own.earlier(brought)
+    goes_on = run_dir is not None and (run_dir / "run.json").is_file()
+    if brought and data_dir:
+        raise click.UsageError(DATA_TWICE.format("node"))
+    if same_as and not (brought and (ticket or goes_on)):
         raise click.UsageError("--as goes with data that you bring: gossip node --join TICKET DATA --as yours=theirs")
     if (label or share) and not brought:
-        raise click.UsageError("--label and --share go with DATA")
+        raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     if backbone and not spec:
@@ -217,17 +223,14 @@ def node(
     experiment = experiments.read(spec, backbone) if spec and not brought else None
     if experiment and experiment.lacks_features and not ticket:  # a node that joins gets them from the members
         experiment, data_dir = experiments.ready(experiment.on_this_machine(data_dir=data_dir)), ""
+    context = click.get_current_context()
     if detach:
-        context = click.get_current_context()
         background.start(background.words_of(context), ticket, as_json)
         return
     from gossip.errors import RunIsFinishedError
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped
 
-    if brought and not ticket and not fresh:
-        run_dir = run_dir or own.earlier(brought)
-    goes_on = run_dir is not None and (run_dir / "run.json").is_file()
     bring = None
     if brought and (ticket or goes_on):
         bring = own.bring(brought, same_as, label, backbone, may_ask=not follow and detached is None)
@@ -256,6 +259,11 @@ def node(
         own=bring,
         brought=str(brought.expanduser().resolve()) if brought else "",
         share=share,
+        classes=own.names_in(classes),
+        time=time,
+        label=label,
+        cleared=background.cleared(context),
+        anew=background.command_for_new_run(context),
     )
     try:
         with console:
@@ -320,11 +328,15 @@ def train(
     train.target_accuracy, or after train.time. With train.plateau = 5, it also ends after five evaluations in a row
     without progress on the held-out samples.
     """
+    from gossip.data.sources.account import account_in
     from gossip.data.sources.opening import is_own_data
     from gossip.deploy.local import Launcher
     from gossip.spec import is_known
+    from gossip.spec.own_data import is_prepared
 
     if not is_known(spec) and is_own_data(spec):
+        if data_dir and not is_prepared(spec):
+            raise click.UsageError(DATA_TWICE.format("train"))
         experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone)
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
@@ -332,7 +344,7 @@ def train(
         experiment = experiments.read(spec, backbone, changes)
     experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir, upload=upload))
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
-    result = launcher.run(alone_steps=alone_steps)
+    result = launcher.run(alone_steps=alone_steps) | account_in(Path(experiment.data.recipe).parent).as_json()
     _print_json(result, as_json)
     _refuse_failures(result)
 

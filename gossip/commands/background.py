@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from gossip.history import COMPLETED
 
@@ -17,15 +18,16 @@ STOP_PATIENCE_S = 60.0  # default of --patience: how long a node may take to lea
 NOT_PASSED_ON = ("detach", "detached", "follow", "ticket", "as_json")  # parameters that --detach handles itself
 
 
-def words_of(context: click.Context) -> list[str]:
+def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
     """The command line of the node to start: the options and arguments that were given, less NOT_PASSED_ON."""
     words = []
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
         is_given = value not in (None, "") and value is not False  # `is`: 0 == False, and --shard 0 is a value
+        is_given |= parameter.name in cleared(context)
         if value is False and parameter.secondary_opts:
             words.append(parameter.secondary_opts[0])
-        if parameter.name in NOT_PASSED_ON or not is_given:
+        if parameter.name in (*NOT_PASSED_ON, *without) or not is_given:
             continue
         for each in value if isinstance(value, tuple) else (value,):
             if isinstance(parameter, click.Option):
@@ -33,6 +35,24 @@ def words_of(context: click.Context) -> list[str]:
             if each is not True:
                 words.append(str(each))
     return words
+
+
+def cleared(context: click.Context) -> tuple[str, ...]:
+    """The parameters that were given as ""."""
+    empty = (name for name, value in context.params.items() if value == "")
+    return tuple(name for name in empty if context.get_parameter_source(name) == ParameterSource.COMMANDLINE)
+
+
+def command_for_new_run(context: click.Context) -> str:
+    """This `gossip node` command, for a new run in a new folder; "" where it only names a run to resume."""
+    if context.params["ticket"]:
+        words = ["--join", context.params["ticket"] if context.params["secret_file"] else "TICKET"]
+        words += words_of(context, ("run_dir", "fresh"))
+    elif context.params["spec"]:
+        words = words_of(context, ("run_dir", "fresh", "same_as"))
+    else:
+        return ""
+    return shlex.join(["gossip", "node", *words, "--fresh"])
 
 
 def console(report_fd: int) -> DetachedConsole:

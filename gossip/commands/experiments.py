@@ -16,10 +16,22 @@ if TYPE_CHECKING:
 
 
 def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
-    """The experiment in a file, or one that gossip comes with. It may lack features. Raises SpecError."""
+    """The experiment in a file, or one that gossip comes with. It may lack features. Raises GossipError."""
     from gossip.spec import load
 
-    return load(spec, {**changes, "model.backbone": backbone} if backbone else changes)
+    return current(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
+
+
+def current(experiment: Experiment) -> Experiment:
+    """The experiment on its data as they are now; what has changed goes to standard error. Raises GossipError."""
+    if not experiment.recipe.is_chunked:
+        return experiment
+    from gossip.spec.changed_data import lacks_origin, with_current_data
+
+    if lacks_origin(experiment):
+        click.echo("this file names a prepared copy of the data; if they have changed: gossip train DATA", err=True)
+    with data.preparing() as report:
+        return with_current_data(experiment, partial(click.echo, err=True), report)
 
 
 def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str, Any] = {}) -> Experiment:

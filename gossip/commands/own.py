@@ -95,13 +95,18 @@ def options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def names_in(classes: str) -> tuple[str, ...]:
+    """The names of --classes."""
+    return tuple(name.strip() for name in classes.split(",") if name.strip())
+
+
 def begin(data: Path, classes: str, time: str, column: str, wish: str = "") -> Experiment:
     """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
     from gossip.spec.members_data import Own, begin_with
 
     with preparing() as report:
         own = Own(data=data, label=column, report=report, backbone=wish, say=click.echo)
-        return begin_with(own, [name.strip() for name in classes.split(",") if name.strip()], time)
+        return begin_with(own, names_in(classes), time)
 
 
 def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, may_ask: bool) -> Own:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -138,6 +139,10 @@ def run(
     request = read_sweep(spec, grid_words, {key: value for key, value in given.items() if value is not None}, backbone)
     if request.note:
         click.echo(request.note, err=True)
+    saved = request.base.shared()
+    if (current := experiments.current(saved)) is not saved:
+        changes = {**request.base.changes, "data.recipe": current.data.recipe}
+        request = replace(request, base=replace(request.base, changes=changes))
     base = request.base.with_features(lambda found: experiments.ready(found.on_this_machine(data_dir=data_dir)))
     experiment = base.shared().on_this_machine(data_dir=data_dir)
     data_dir = experiment.node.data_dir if base is request.base else ""  # features are in the cache

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.download import DOWNLOADED
+from gossip.data.sources.account import account_in
 from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
@@ -25,15 +26,16 @@ from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
     LiveNode,
     NodeOptions,
-    as_before,
     invitation,
     machine_of,
     shard_for,
     to_remember,
 )
+from gossip.live.restart import check_port, note_on_form, own_to_remember, restarted, with_brought
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.interface import Evaluation
 from gossip.models.model import Model
+from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
 from gossip.net.tcp import missing_guards
 from gossip.net.tickets import swarm_id
@@ -45,7 +47,6 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
-from gossip.spec.addresses import ONE_NETWORK, WAYS_IN, are_for_one_network
 from gossip.training.building import model_of
 from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
@@ -77,16 +78,18 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
     """The node's result; or its run folder, where the owner has rolled the swarm back and it has to start again."""
-    secret, ticket = invitation(options, begins=experiment is not None)
+    secret, ticket = invitation(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
         home = find_home(options, experiment, ticket, secret)
         stack.callback(home.leave)
-        past = home.past
+        past, notify = home.past, partial(_notify, options, console)
+        if home.passed_over:
+            notify(home.passed_over)
         new: NewKeys | None = None
         if past is not None:
+            experiment, options, keys = past.experiment, restarted(options, past, notify), past.keys
             console.say(past.story())
-            experiment, options, keys = past.experiment, as_before(options, past), past.keys
         elif secret is not None and ticket is None:
             keys = secret.first_node
         else:
@@ -99,6 +102,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             _warn_of_second_swarm(home.running, console, has_secret=secret is not None)
 
         live = stack.enter_context(LiveNode(keys, options, machine, past))
+        if past is not None:
+            check_port(machine.endpoint, live.transport.endpoint, past, options, notify)
         if options.follow:
             live.transport.watch(sys.stdin.fileno(), lambda: on_standard_input(stop))
             if options.run_dir is not None:
@@ -107,7 +112,9 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             console.say(missing)
         if past is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")
-        live.enter(experiment, ticket, secret, say=partial(_notify, options, console))
+        live.enter(experiment, ticket, secret, say=notify)
+        if live.entry.experiment.recipe.is_own:
+            options = with_brought(options, machine.data_dir)
         data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
         if isinstance(data, OwnData | GivenData):
             for line in data.story(begins=past is None and ticket is None):
@@ -118,6 +125,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
                     "the common model stops improving" + f", and after {train.time} at the latest" * bool(train.time)
                 )
         if isinstance(data, OwnData):
+            if past is not None and (note := note_on_form(options, data.prepared)):
+                notify(note)
             machine = machine.settled(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)
         shard = shard_for(live.entry.experiment, options, keys.public)  # one that does not exist leaves no run folder
@@ -132,6 +141,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         options.on_home(run.path)
         options = replace(options, name=options.name or "node")
         run.note(node=to_remember(options, machine, live.transport.endpoint), data_dir=machine.data_folder)
+        if isinstance(data, OwnData) and (options.own or past is None):
+            run.note(own=own_to_remember(options, data.prepared))
         cores = stack.enter_context(Cores(machine.threads))
         live.open_log(options.name, console, shard=shard, pid=os.getpid())
 
@@ -143,7 +154,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
                 live.addresses.write_now(core)  # it holds the command, by which checkpoints are chosen
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
-        result = node.result()
+        result = node.result() | (account_in(data.prepared.folder).as_json() if isinstance(data, OwnData) else {})
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
@@ -216,8 +227,8 @@ class _TrainingNode:
             self.transport.watch(sys.stdin.fileno(), self._on_standard_input)
         # Only now: a node that joins with this ticket must get an answer.
         self.console.on_ticket(ticket_of(self.entry, self.transport))
-        if not self.entry.seeds and not self.options.open_port and are_for_one_network([self.transport.address]):
-            _notify(self.options, self.console, f"{ONE_NETWORK} this node with {WAYS_IN}")
+        if not self.entry.seeds and (note := ticket_note([self.transport.address])):
+            _notify(self.options, self.console, note)
         try:
             self.loop.run(self._each_round)
         finally:

@@ -17,8 +17,9 @@ from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, parse_manifest, samples_in
 from gossip.data.recipes import Recipe, RecipeFile
+from gossip.data.sources.account import account_in
 from gossip.data.sources.features import is_word, source_of
-from gossip.data.sources.trees import is_picture
+from gossip.data.sources.picture_files import is_picture
 from gossip.data.store import Dataset, cache_of, find_here, load_dataset, obtain
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
@@ -107,7 +108,10 @@ class OwnData(WholeData):
     def story(self, *, begins: bool) -> list[str]:
         """What it trains on, and what others get, in lines for a person. begins: whether this is the first member."""
         counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.prepared).items())
-        lines = [*self.prepared.odd, f"yours: {counts}; {len(self.dataset.test_labels):,} of them only test the model"]
+        lines = [
+            *account_in(self.prepared.folder).lines(self.prepared.odd),
+            f"yours: {counts}; {len(self.dataset.test_labels):,} of them only test the model",
+        ]
         features = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
             rest = "features can reveal what a photo shows" if features else "the others stay here"

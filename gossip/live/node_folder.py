@@ -8,6 +8,7 @@ ticket and the key, is not finished, and is not in use. Knows files; does not kn
 from __future__ import annotations
 
 import contextlib
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -27,9 +28,11 @@ from gossip.net.shared_secret import SharedSecret
 from gossip.net.tickets import SEEDS_MAX, Ticket, swarm_id
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
+from gossip.runs.pidfile import running_pid
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import Experiment
 from gossip.spec.addresses import typed_meeting_points
+from gossip.spec.experiment import by_dotted_key
 from gossip.spec.members_data import Own
 
 UPDATE_EVERY_S = 10.0  # between updates of the member list in swarm.json
@@ -63,6 +66,17 @@ class NodeOptions:
     own: Own | None = None  # data that this member brings, and keeps
     brought: str = ""  # where those came from, to know the run again
     share: str = ""  # part of them that goes to all members, such as "1%"
+    # What the first member asks for. They are in a new run's experiment already; a restart compares or reuses them.
+    classes: tuple[str, ...] = ()
+    time: str = ""
+    label: str = ""
+    cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
+    anew: str = ""  # the command that begins a new run with these options, for errors
+
+    @property
+    def remedy(self) -> str:
+        """The end of an error about an option that a run cannot change."""
+        return f"for a new run: {self.anew}" if self.anew else "for a new run, choose another --run-dir"
 
 
 def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> dict[str, Any]:
@@ -121,6 +135,7 @@ class Home:
     past: Past | None = None
     made: Path | None = None  # the folder, if we have created it
     running: Path | None = None  # the folder of another process that trains the same experiment
+    passed_over: str = ""  # for the user: why an unfinished run of the same name or swarm is not resumed
 
     def move_in(self, run: RunFolder) -> None:
         """Lock a folder that we have just made, unless we hold one already."""
@@ -159,11 +174,15 @@ def find_home(
         )
     if secret is not None and not options.fresh:
         _refuse_if_finished(secret, under)
-    running = None
+    running, passed_over = None, ""
     for folder in [] if options.fresh else _runs_newest_first(under):
         with contextlib.suppress(GossipError, OSError):  # another run, damaged, or in use: not ours
             # Read without the lock first: held even for a moment, it would stop another process that needs this folder.
-            _read_past(RunFolder(folder), options, experiment, ticket, secret)
+            try:
+                _read_past(RunFolder(folder), options, experiment, ticket, secret)
+            except GossipError as error:
+                passed_over = passed_over or _passed_over(RunFolder(folder), experiment, ticket, error)
+                raise
             try:
                 lock = RunLock.take(folder)
             except BlockingIOError:
@@ -175,7 +194,18 @@ def find_home(
                 lock.release()
                 raise
             return Home(lock, past)
-    return Home(running=running)
+    return Home(running=running, passed_over=passed_over)
+
+
+def _passed_over(run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, why: GossipError) -> str:
+    """A line for a user who may expect this run to be resumed; else "". Raises GossipError."""
+    if run.is_finished or running_pid(run.path) or (swarm := read_swarm_file(run.path)) is None:
+        return ""
+    has_name = experiment is not None and run.experiment().name == experiment.name
+    if not (ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name):
+        return ""
+    resume = f"gossip node --run-dir {shlex.quote(str(run.path))}"
+    return f"{str(why).rpartition('; ')[0] or why}; so a new run begins. To resume that one: {resume}"
 
 
 class NewKeys:
@@ -360,33 +390,39 @@ def _read_past(
         )
     if ticket is not None and ticket.swarm_id.hex() != swarm.swarm_id:
         raise SpecError(f"{run.path}: holds a run of another swarm than this ticket's; choose another --run-dir")
+    if secret is not None and secret.swarm_id.hex() != swarm.swarm_id:
+        raise SpecError(f"{run.path}: holds a run of another swarm than this --secret's; {options.remedy}")
     if secret is not None and (swarm.key == secret.first_node.public.hex()) != (ticket is None):
         if ticket is None:
             hint = "not that of the secret's first node; to resume it, name the first node with --join HOST:PORT"
         else:
             hint = "that of the secret's first node; leave out --join to resume it"
         raise SpecError(f"{run.path}: holds a run, but {hint}")
-    keys = _keys_of(run, swarm, options.key_file)
+    keys = _keys_of(run, swarm, options)
     return Past(
         run=run,
-        experiment=_experiment_of(run, experiment),
+        experiment=_experiment_of(run, experiment, options.remedy),
         keys=keys,
         swarm=swarm,
         options=run.notes().get("node", {}),
     )
 
 
-def _keys_of(run: RunFolder, swarm: SwarmFile, key_file: Path | None) -> KeyPair:
-    path = key_file or run.node_key
+def _keys_of(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> KeyPair:
+    path = options.key_file or run.node_key
     if not path.exists():
-        raise NetworkError(f"{path}: no key there, but this run's node has one; give it with --key FILE")
+        raise NetworkError(
+            f"{path}: no key there, but this run's node has one; give it with --key FILE, or {options.remedy}"
+        )
     keys = load_keys(path)
     if keys.public.hex() != swarm.key:
-        raise NetworkError(f"{path}: not the key of this run's node {swarm.key[:8]}; give that one, or use --fresh")
+        raise NetworkError(
+            f"{path}: not the key of this run's node {swarm.key[:8]}; give that one, or {options.remedy}"
+        )
     return keys
 
 
-def _experiment_of(run: RunFolder, from_file: Experiment | None) -> Experiment:
+def _experiment_of(run: RunFolder, from_file: Experiment | None, remedy: str) -> Experiment:
     """The run's experiment. Its [node] section is that of the file given, or else of the run's own spec.toml."""
     own = run.experiment()
     found = from_file.as_begun(run.path / "spec.toml") if from_file else spec.load(run.path / "spec.toml")
@@ -396,10 +432,16 @@ def _experiment_of(run: RunFolder, from_file: Experiment | None) -> Experiment:
     if found.hash != own.hash:
         given = "the experiment given" if from_file else "its spec.toml, which was changed,"
         raise SpecError(
-            f"{run.path}: holds a run of experiment {own.hash.hex()}, and {given} is {found.hash.hex()}; "
-            "choose another --run-dir"
+            f"{run.path}: holds a run of experiment {own.hash.hex()}, and {given} is {found.hash.hex()}, which "
+            f"differs in {_differences(own, found)}; {remedy}"
         )
     return found
+
+
+def _differences(one: Experiment, other: Experiment) -> str:
+    ours, theirs = (dict(by_dotted_key(msgspec.json.decode(each.canonical()))) for each in (one, other))
+    keys = [key for key in ours | theirs if ours.get(key) != theirs.get(key) and key != "layers"]
+    return ", ".join(dict.fromkeys("the data" if "recipe" in key else key for key in keys)) or "its layers"
 
 
 def first_swarm_file(

@@ -302,13 +302,16 @@ def as_before(options: NodeOptions, past: Past) -> NodeOptions:
     shard = before.get("shard")
     own = shard_of_key(past.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
     if options.shard not in (None, own):
-        raise SpecError(f"{past.run.path}: this node trains on shard {own}; --shard {options.shard} needs --fresh")
+        command = options.anew and f": {options.anew}"
+        raise SpecError(
+            f"{past.run.path}: this node trains on shard {own}; --shard {options.shard} needs --fresh{command}"
+        )
     return replace(
         options,
         shard=shard if options.shard is None else options.shard,
         meet=options.meet or tuple(before.get("meet", ())),
         open_port=before.get("open_port") if options.open_port is None else options.open_port,
-        **{key: getattr(options, key) or before.get(key, "") for key in REMEMBERED},
+        **{key: getattr(options, key) or before.get(key, "") for key in REMEMBERED if key not in options.cleared},
     )
 
 
@@ -327,7 +330,8 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
     is_from_file = not options.listen and not machine.endpoint.endswith(":0")
     listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
-    return {key: getattr(options, key) for key in REMEMBERED} | router | {"listen": listen, "shard": options.shard}
+    place = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
+    return {key: getattr(options, key) for key in REMEMBERED} | router | place
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -19,12 +19,12 @@ from gossip.data.images import Fit, ground_of, read_image
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_of
-from gossip.data.sources.from_frame import is_frame, rows_of
-from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.from_frame import columns_of
+from gossip.data.sources.numbers import in_place_of, new_columns, new_rows
+from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.scaling import Column, as_levels
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.table_files import rows_in
-from gossip.data.sources.trees import is_picture
 from gossip.errors import DataError, DataWarning, SpecError
 from gossip.models.interface import Evaluation
 from gossip.models.layout import layout_of
@@ -109,8 +109,8 @@ class TrainedModel:
 
         images: uint8[n, height, width, channels], pixels as in the training data. A single image may leave out n, grey
         images their channel. Or image files of any size and format, by their paths or as bytes. For a model that was
-        trained on a table: rows with a number for each of `columns`, a DataFrame, or the path of a table. Raises
-        DataError.
+        trained on a table: rows with a number for each of `columns`, or the path of a table. DataFrames, Series,
+        dicts, namedtuples, structured arrays and lists of them are read by name. Raises DataError.
 
         A model with a backbone takes PIL images, and arrays of any size, grey or colour, also in a list of different
         sizes; or the backbone's features, float32[n, features]. It refuses [3 or 4, height, width], which may be one
@@ -173,8 +173,10 @@ class TrainedModel:
             return new_rows(rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype)
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
-        if is_frame(given):  # it may have other columns, too, in any order
-            return new_rows(rows_of(given), self.columns, "rows", self.found.dtype)
+        given = [*given] if isinstance(given, Iterator) else given
+        heads, named = columns_of(given)
+        if heads:  # it may have other columns, too, in any order
+            return new_columns(in_place_of(heads, titles), named, self.columns, "rows", self.found.dtype)
         table = np.asarray(given, object)
         table = table[np.newaxis] if table.ndim == 1 else table
         if table.ndim != 2 or table.shape[1] != len(titles) or not len(table):

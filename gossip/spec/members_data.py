@@ -10,7 +10,7 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +21,11 @@ from numpy.typing import NDArray
 
 from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.chunks import LABEL_BYTES, MANIFEST, parse_manifest
-from gossip.data.class_names import further_classes, meant
+from gossip.data.class_names import further_classes, meant, same_class
 from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
-from gossip.data.sources.from_frame import from_frame, is_frame
+from gossip.data.sources.from_frame import from_frame, has_named_columns
 from gossip.data.sources.listed_photos import are_listed, from_listed
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
@@ -35,7 +35,7 @@ from gossip.errors import DataError, SpecError, cause
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
-from gossip.spec.members_tables import rows_in_form, without_rare_words
+from gossip.spec.members_tables import beyond_form, has_open_scale, rows_in_form, without_rare_words
 from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
 from gossip.spec.photos import wished_backbone, with_backbone
 from gossip.util.atomic_files import write_atomically
@@ -45,6 +45,9 @@ TIME = "10 min"  # that such a run takes at most, unless told otherwise
 JOIN_TIME = "2 min"  # that latecomers have before it may end early; by then the learning rate has reached its peak
 ASKED_MOST = 5  # classes that the swarm does not seem to have; more are another kind of data
 SAMPLES = 10**12  # never reached: the time ends the run
+# With a constant column. Divided by the first table's own deviation, the others' features are so large that the model
+# stays at chance. Smaller inputs need larger weights, hence less decay.
+OPEN_STD, OPEN_DECAY_DIVISOR = (1.0,), 4
 
 Ask = Callable[[str, str, Sequence[str]], str]
 """Called with a label, the swarm's class that it may be or "", and all classes. Returns the right one, "" for none."""
@@ -65,6 +68,8 @@ class Own:
     data: Path | tuple[Any, Any]
     label: str = ""  # the table's column with the classes; "" for that of the form
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
+    known: Mapping[str, str] = field(default_factory=dict)  # the same from an earlier start; labels may be gone
+    anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
     ask: Ask | None = None  # None where nobody is there to answer
     report: Report = _quiet
     backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
@@ -75,13 +80,23 @@ class Own:
         """For errors."""
         return str(self.data) if isinstance(self.data, Path) else "the data"
 
+    @property
+    def path(self) -> str:
+        """Absolute; "" for data in memory."""
+        return str(self.data.expanduser().resolve()) if isinstance(self.data, Path) else ""
+
+    @property
+    def remedy(self) -> str:
+        """The end of an error about data that do not fit the swarm; "" unless this member can begin another."""
+        return self.anew and f". For a new run: {self.anew}"
+
     def open(self, label: str, classes: Sequence[str]) -> tuple[Source, bytes]:
         """The labelled data, and a mark that differs where they do. label, classes: as for `open_source`."""
         if isinstance(self.data, Path):
             path = self.data.expanduser()
             return open_source(path, self.label or label, classes), stamp(path) + self.label.encode()
         images, labels = self.data
-        if is_frame(images):
+        if has_named_columns(images):
             return from_frame(images, labels)
         if are_listed(images):
             return from_listed(images, labels, "images")
@@ -99,7 +114,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     """
     source, mark = own.open("", classes)
     if source.columns:
-        source = without_rare_words(source)
+        own_columns, source = {*source.columns}, without_rare_words(source)
+        mark += b"".join(msgspec.json.encode(each) for each in source.columns if each not in own_columns)
     every = in_order({*source.classes, *further_classes(classes, source.classes)})
     if len(every) < 2:
         raise SpecError(
@@ -118,7 +134,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         shape=recipe.shape,
         classes=recipe.classes,
         mean=recipe.mean,
-        std=recipe.std,
+        std=OPEN_STD if has_open_scale(columns) else recipe.std,
         train_samples=1,  # what each member has is no business of the others
         test_samples=1,
         columns=columns or UNSET,
@@ -135,6 +151,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
     if recipe.backbone:
         table["train"] |= timing_of_members(has_time=bool(time))
+    if has_open_scale(columns):
+        table["train"]["weight_decay"] /= OPEN_DECAY_DIVISOR
     table["train"].pop("class_weights", None)  # "auto": each member decides by its own data
     table["node"] = {"data_dir": str(prepared.folder)}
     return from_table(table, changes, name)
@@ -157,19 +175,27 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     if bool(source.columns) != bool(recipe.columns):
         mine, theirs = ("a table", "pictures") if source.columns else ("pictures", "tables")
         raise DataError(f"{own.name}: {mine}, but this swarm trains on {theirs}")
-    names = _meant(own, source, recipe)
+    if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
+        raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
+    known = {label: own.known[label] for label in source.classes if label in own.known}
+    names = _meant(replace(own, answers={**known, **own.answers}), source, recipe)
+    beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
+    beyond += beyond_form(source, recipe) if own.anew and recipe.columns else []
     kept = [number for number, item in enumerate(source.items) if names[item.label]]
     if not kept:
         raise DataError(
             f"{own.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
-            f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS"
+            f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + own.remedy
         )
     others = [item.label for item in source.items if not names[item.label]]
-    source.odd.add("left out, since the swarm does not have their class", *others)
+    source.odd.leave_out("left out, since the swarm does not have their class", *others)
     items = [source.items[number]._replace(label=names[source.items[number].label]) for number in kept]
     reader: Reader = _Some(source.reader, kept)
     if recipe.columns:
-        reader = Pixels(rows_in_form(source, kept, recipe, own.name))
+        try:
+            reader = Pixels(rows_in_form(source, kept, recipe, own.name))
+        except DataError as error:
+            raise DataError(str(error) + own.remedy) from error
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
@@ -177,7 +203,8 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     if recipe.backbone:
         brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
     name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
-    return _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
+    prepared = _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
+    return replace(prepared, same_as=names, beyond_form=tuple(beyond))
 
 
 def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
@@ -189,7 +216,7 @@ def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
     if mine != theirs:
         raise SpecError(
             f"--backbone {own.backbone}: this swarm's backbone is {theirs}, not {mine}, and all members must have the "
-            "same; leave the option out"
+            "same; leave the option out" + own.remedy
         )
 
 

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
-from gossip.data.recipes import Recipe
+from gossip.data.recipes import COLUMN_CHARS_MAX, Recipe
 from gossip.data.sources.dates import dates_of
 from gossip.data.sources.differences import Difference, differences, unused
-from gossip.data.sources.features import DATED, find_title, is_word, of_new_rows, source_of, with_decimal_mark
+from gossip.data.sources.features import (
+    DATED,
+    find_title,
+    is_word,
+    of_constant,
+    of_new_rows,
+    source_of,
+    with_decimal_mark,
+)
 from gossip.data.sources.numbers import unsettled_dates
 from gossip.data.sources.scaling import Column, constant_of, scaled
 from gossip.data.sources.source import Oddities, Pixels, Source
@@ -26,19 +35,23 @@ FAR_SHARE, FAR_LEAST = 0.02, 3
 # In a swarm that keeps 256 levels: numbers this many widths outside the range are reported if this share of rows is.
 CUT_BEYOND, CUT_SHARE = 0.1, 0.05
 UNLIKE = "columns unlike the swarm's; in another unit, or in other words?"
-# Numbers that differ from a constant column's by this much at most are learnt as well as those of any other column.
-LEARNT_FROM, LEARNT_TO = 0.2, 5.0
+COLUMNS_BYTES_MAX = 40_000  # with the features of constant columns: the form must fit into the experiment
+# Of a column that was constant: the spread that one of its features needs. 0.16 was learnt, 0.04 was not.
+LEARNT_FROM = 0.1
 
 
 def without_rare_words(source: Source) -> Source:
     """A table without columns whose words would tell the other members something about single rows.
 
     Words are a part of the form. So only those stay that some rows share, and only of columns that hold few others:
-    remarks and addresses are left out. Raises DataError where nothing is left.
+    remarks and addresses are left out. Constant columns get features for the values that other members may have.
+    Raises DataError where nothing is left.
     """
     assert source.cells is not None
-    names = [name for name, _, _ in source.columns]
-    table = of_new_rows(names, with_decimal_mark(source.columns, source.cells()), "the table")
+    cells = with_decimal_mark(source.columns, source.cells())
+    every = [*source.columns, *_of_constants(source.columns, cells)]
+    names = [name for name, _, _ in every]
+    table = of_new_rows(names, cells, "the table")
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
     share_of = {source_of(name, names): 0.0 for name in names if is_word(name, names)}
     for name in names:
@@ -53,12 +66,36 @@ def without_rare_words(source: Source) -> Source:
     if not kept:
         raise DataError("no column to learn from whose words others may see; expected numbers, or a few words")
     source.odd.add("columns whose words tell of single rows, left out, since members would see them", *sorted(private))
-    columns = tuple(source.columns[place] for place in kept)
-    source.odd.add(
-        "columns with one number in all rows; if other members' numbers vary there, one of them should begin the swarm",
-        *(name for name, low, high in columns if name == source_of(name, names) and constant_of(low, high) is not None),
-    )
+    columns = tuple(every[place] for place in kept)
+    source.odd.forget_left_out({source_of(names[place], names) for place in kept})
     return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept], columns)))
+
+
+def _of_constants(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
+    numbers = {name: constant_of(low, high) for name, low, high in columns if name in cells}
+    titles = [title for title, number in numbers.items() if number is not None] + unused(columns, cells)
+    found = [each for title in titles for each in of_constant(title, cells[title], numbers.get(title))]
+    found = [each for each in found if len(each[0]) <= COLUMN_CHARS_MAX]
+    return found if len(msgspec.json.encode([*columns, *found])) <= COLUMNS_BYTES_MAX else []
+
+
+def has_open_scale(columns: Sequence[Column]) -> bool:
+    """Whether a column of numbers is constant, so that other members' features may lie far outside 0 to 1."""
+    names = [name for name, _, _ in columns]
+    return any(constant_of(low, high) is not None and not is_word(name, names) for name, low, high in columns)
+
+
+def beyond_form(source: Source, form: Recipe) -> list[str]:
+    """The columns and words that a swarm would learn from if it began with this table, and that this form lacks."""
+    try:
+        mine = [name for name, _, _ in without_rare_words(replace(source, odd=Oddities())).columns]
+    except DataError:
+        return []
+    theirs = [name for name, _, _ in form.columns or ()]
+    titles = {source_of(name, theirs) for name in theirs}
+    new = [title for title in dict.fromkeys(source_of(name, mine) for name in mine) if not find_title(title, titles)]
+    words = [name for name in mine if is_word(name, mine) and source_of(name, mine) not in new]
+    return [f"column {title}" for title in new] + [name for name in words if not find_title(name, theirs)]
 
 
 def rows_in_form(source: Source, kept: Sequence[int], form: Recipe, name: str) -> Inputs:
@@ -73,10 +110,9 @@ def rows_in_form(source: Source, kept: Sequence[int], form: Recipe, name: str) -
     odd = source.odd
     odd.forget_features()  # the form decides them, not this table
     for each in differences(form.columns, cells, table):
-        if each.kind == "was constant":
-            _report_constant(each, table[:, names.index(each.column)], odd)
-        else:
+        if each.kind != "was constant":
             _report(each, len(table), odd)
+    _report_constant(form.columns, table, odd)
     unordered = (dated[2] for dated in map(DATED.fullmatch, names) if dated and not dated[3])
     for title in filter(None, (find_title(each, cells) for each in dict.fromkeys(unordered))):
         if (read := dates_of(cells[title])) and not read.is_settled:  # and the form does not tell their order either
@@ -105,13 +141,22 @@ def _report(found: Difference, rows: int, odd: Oddities) -> None:
         odd.add(f"cells of {column} far outside the swarm's usual range, {found.expected}", *found.cells)
 
 
-def _report_constant(found: Difference, values: NDArray[np.float64], odd: Oddities) -> None:
-    if not LEARNT_FROM <= np.nanmax(np.abs(values - float(found.expected))) <= LEARNT_TO:
-        odd.add(
-            "columns that were constant in the swarm's first table, so they have no scale and the model may learn "
-            "little from them; begin the swarm with a table in which they vary",
-            f"{found.column}: always {found.expected} there",
-        )
+def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:
+    """Numbers that lie close together, far from the first table's constant, are alike at all of its scales."""
+    names = [name for name, _, _ in columns]
+    for (name, low, high), values in zip(columns, table.T, strict=True):
+        if (constant := constant_of(low, high)) is None or is_word(name, names):
+            continue
+        own = [place for place, each in enumerate(names) if source_of(each, names) == name]
+        rows = table[np.isfinite(values)][:, own]
+        if not own or len(np.unique(rows[:, 0])) < 2:
+            continue
+        if np.ptp(scaled(rows, [columns[place] for place in own]), axis=0).max() < LEARNT_FROM:
+            odd.add(
+                "columns that were constant in the swarm's first table, so they have no scale and the model may learn "
+                "little from them; begin the swarm with a table in which they vary",
+                f"{name}: always {constant:.12g} there",
+            )
 
 
 def _report_cut(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:

@@ -7,9 +7,10 @@ one can keep and change.
 from __future__ import annotations
 
 import hashlib
+import os
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,9 @@ import numpy as np
 from gossip.backbones.catalog import NONE
 from gossip.data.chunks import MANIFEST, RECIPE, Manifest, parse_manifest
 from gossip.data.recipes import Recipe, read_recipe
+from gossip.data.sources.account import ROUTINE, account_in
 from gossip.data.sources.arrays import from_arrays
-from gossip.data.sources.from_frame import from_frame, is_frame
+from gossip.data.sources.from_frame import from_frame, has_named_columns, is_frame
 from gossip.data.sources.listed_photos import are_listed, from_listed
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
@@ -35,6 +37,7 @@ from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
 
 ODD = "odd.txt"
+ORIGIN = "origin.json"
 LABEL = "classes are the column "  # begins its first line, for a table
 SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # what the swarm trains on in all
 TABLE_SAMPLES_LEAST = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
@@ -65,6 +68,19 @@ class Prepared:
     is_cached: bool
     odd: tuple[str, ...] = ()  # what was odd in the data, a line each
     label: str = ""  # the table's column with the classes, where it was one of numbers and words
+    # Of a member's data: the swarm's class for each label, and the classes, columns and words that its form lacks.
+    same_as: Mapping[str, str] = field(default_factory=dict)
+    beyond_form: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """What a data set in the cache was prepared from, and how. stamp: of the files at `path`, at that time."""
+
+    path: bytes
+    stamp: bytes
+    label: str
+    options: ImageOptions
 
 
 def is_prepared(path: Path) -> bool:
@@ -118,6 +134,7 @@ class Preparation:
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None
+        self.origin: Origin | None = None
 
     def finished(self) -> Prepared | None:
         """What an earlier run has left in the cache."""
@@ -141,6 +158,8 @@ class Preparation:
             write_atomically(
                 self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"), durable=False
             )
+            if self.origin:
+                write_atomically(self.folder / ORIGIN, msgspec.json.encode(self.origin), durable=False)
             write_atomically(self.folder / RECIPE, recipe_to_toml(recipe).encode(), durable=False)
         except OSError as error:
             raise DataError(f"{self.folder / RECIPE}: cannot be written ({cause(error)})") from error
@@ -150,15 +169,13 @@ class Preparation:
 def preparation_of(
     path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None, backbone: str = NONE
 ) -> Preparation:
-    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError.
-
-    A table that goes to a folder becomes pixels: experiments pin that folder's checksum, and machines of any version
-    must get the same one.
-    """
+    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError."""
     path = path.expanduser()
-    source = open_source(path, label)
-    source = source if folder is None else source.as_pixels()
-    return Preparation(source, name_of(path.resolve()), stamp(path) + label.encode(), options, folder, (), backbone)
+    source, stamped = open_source(path, label), stamp(path)
+    work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
+    if folder is None:  # any other folder may be published
+        work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options)
+    return work
 
 
 def experiment_for(
@@ -166,14 +183,16 @@ def experiment_for(
 ) -> Experiment:
     """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError.
 
-    backbone: the wish for `choose`, unless the changes have one. Warns where photos must do without.
+    labels: with a path, as `label` for `open_source`.
+    backbone: the wish for `choose`, unless the changes have one. Warns of pictures that are left out.
     """
     backbone, changes = backbone_among(changes, backbone)
+    is_like_array = is_frame(source) and labels is not None and np.asarray(source).dtype != object
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
         data = open_prepared(source) if is_prepared(source) else None
-        work = None if data else preparation_of(source, backbone=backbone)
-    elif is_frame(source) and (labels is None or np.asarray(source).dtype == object):  # others are like arrays
+        work = None if data else preparation_of(source, labels or "", backbone=backbone)
+    elif has_named_columns(source) and not is_like_array:
         name, data = "table", None
         rows, mark = from_frame(source, labels)
         work = Preparation(rows, name, mark, backbone=backbone)
@@ -185,11 +204,13 @@ def experiment_for(
         name, data = "images", None
         arrays = from_arrays([(source, labels, None)], "images")
         mark = hashlib.sha256(np.ascontiguousarray(source).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
+        mark += msgspec.json.encode(arrays.columns) * is_like_array  # with their names
         work = Preparation(arrays, name, mark, backbone=backbone)
     if work is not None:
-        if work.choice.note and work.choice.backbone is None:
-            warnings.warn(work.choice.note, DataWarning, stacklevel=2)
         data = work.finished() or work.run()
+        account = account_in(data.folder)
+        if any(each.reason not in ROUTINE for each in account.left_out):
+            warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
     elif backbone:  # prepared already: the experiment's backbone is checked against it, or applied to it
         changes["model.backbone"] = backbone
     assert data is not None

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip.data.sources.from_frame import from_frame, rows_of
-from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.from_frame import columns_of, from_frame
+from gossip.data.sources.numbers import new_columns
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 
@@ -42,7 +42,7 @@ def test_it_is_like_the_file(tmp_path: Path) -> None:
     assert alone.columns == beside.columns == expected.columns
     assert beside.label == "kind" and [item.label for item in beside.items] == [item.label for item in expected.items]
     shape = expected.reader.shape(0)
-    again, _ = new_rows(rows_of(table.drop(columns="kind")), expected.columns, "rows")
+    again, _ = new_columns(*columns_of(table.drop(columns="kind")), expected.columns, "rows", "float32")
     for number in range(len(table)):
         pixels = expected.reader.pixels(number, shape, "pad")
         assert (alone.reader.pixels(number, shape, "pad") == pixels).all() and (again[number] == pixels).all()

@@ -11,10 +11,13 @@ from gossip.data.sources.features import described
 from gossip.data.sources.numbers import from_number_table, new_rows
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Oddities
+from gossip.data.store import load_dataset
 from gossip.runs.prediction import Prediction
 from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.members_tables import without_rare_words
 from gossip.spec.own_data import preparation_of
+from gossip.training.building import model_of
+from gossip.training.trainer import Trainer
 
 VISITS: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
 GERMAN = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
@@ -52,22 +55,47 @@ def test_the_first_table_s_decimal_mark(other: str, largest: float) -> None:
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
 
 
-def test_a_constant_column_is_called_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("constant", "values"),
+    [
+        (0, np.linspace(0, 1e-3, 50)),
+        (0, np.linspace(20_000, 90_000, 50)),
+        (500, np.linspace(100, 5_000, 50)),
+        ("oral", ["oral", "injected"]),
+        ("2025-01-01", ["2025-02-01", "2025-09-01"]),
+    ],
+)
+def test_a_column_that_is_constant_for_the_first_member_is_learnt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, constant: object, values: list[object]
+) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    places = np.random.default_rng(1).integers(len(values), size=300)
+    for name, doses in (("a.csv", [constant] * len(values)), ("b.csv", values)):
+        lines = (f"{n / 5},{doses[at]},{'ab'[2 * at // len(values)]}\n" for n, at in enumerate(places))
+        (tmp_path / name).write_text("age,dose,label\n" + "".join(lines))
+    experiment = begin_with(Own(data=tmp_path / "a.csv"))
+    prepared = in_form(Own(data=tmp_path / "b.csv"), experiment.recipe)
+    data, model = load_dataset(experiment.recipe, str(prepared.folder)), model_of(experiment)
+    trainer = Trainer(experiment.train, 1, model, data, np.arange(len(data.train_labels)), order_seed=1)
+    for step in range(2_000):
+        trainer.progress = step / 2_000
+        trainer.step()
+    assert model.evaluate(trainer.replica.x, data.test_images, data.test_labels).accuracy > 0.9
+    assert not prepared.odd
 
-    def table(step: float) -> Path:
-        path = tmp_path / f"{step}.csv"
-        path.write_text("age,dose,label\n" + "".join(f"{20 + n},{n * step},{'ab'[n % 2]}\n" for n in range(40)))
-        return path
 
-    rows = [line.split(",") for line in table(0).read_text().splitlines()]
-    first = without_rare_words(from_number_table(rows, "t", Oddities()))
-    assert [line for line in first.odd.lines() if "one number in all rows" in line and line.endswith("(dose)")]
+def test_a_joiner_is_told_where_no_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    ages, labels = np.arange(30.0), ["a", "b"] * 15
+    form = begin_with(Own(data=(np.c_[ages, 0 * ages], labels))).recipe
+    (told,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), form).odd
+    assert "column 2: always 0 there" in told
+
+
+def test_a_column_that_was_constant_in_all_training_rows_is_called_so() -> None:
+    rows = [["age", "dose", "label"], *([str(20 + n), "0", "ab"[n % 2]] for n in range(40))]
+    first = from_number_table(rows, "t", Oddities())
     assert described(first.columns)["dose"] == "always 0"
-    form = begin_with(Own(data=table(0))).recipe
-    (told,) = in_form(Own(data=table(0.00025)), form).odd
-    assert "constant" in told and "dose: always 0 there" in told
-    assert not in_form(Own(data=table(0.025)), form).odd, "0 to 1 is learnt like any column"
     (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*first.columns])
     assert "always 0" in line and problems == [[]]
     assert report([["age", "dose"], ["30", "0"]], [*first.columns])[0] == []
@@ -93,11 +121,8 @@ def test_a_joiner_is_told_how_dates_are_read(
     assert [told in line for line in odd] == ([True] if told else [])
 
 
-def test_a_prepared_table_has_the_pixels_and_ranges_that_earlier_versions_wrote(tmp_path: Path) -> None:
-    numbers = np.arange(511.0)  # many of them lie on the border between two levels
-    (tmp_path / "t.csv").write_text("a,b,label\n" + "".join(f"{n / 10},7,{'xy'[int(n) % 2]}\n" for n in numbers))
-    source = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").planned.source
-    (_, low, high), constant = source.columns
-    found = [source.reader.pixels(n, source.reader.shape(0), "crop").ravel()[0] for n in range(len(numbers))]
-    assert source.dtype == "uint8" and constant == ("b", 6.5, 7.5)
-    assert found == np.rint(255 * np.clip((numbers / 10 - low) / (high - low), 0, 1)).tolist()
+def test_a_prepared_table_keeps_all_its_numbers_apart(tmp_path: Path) -> None:
+    (tmp_path / "t.csv").write_text("a,label\n" + "".join(f"{n / 10},{'xy'[n % 2]}\n" for n in range(1_000)))
+    prepared = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run()
+    data = load_dataset(prepared.recipe, str(prepared.folder))
+    assert len(np.unique(np.concatenate([data.train_images, data.test_images]))) == 1_000

@@ -94,6 +94,10 @@ Found = Iterator[tuple[Kind, Mask, str]]
 def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
     is_unknown = ~np.any([values == 1 for _, values in features], axis=0)
     is_missing = _missing_among(texts, is_unknown)
+    (_, low, high), _ = features[0]
+    others = {texts[row].strip().casefold() for row in np.flatnonzero(is_unknown & ~is_missing).tolist()}
+    if constant_of(low, high) is not None and len(others) == 1:  # the feature tells two words apart
+        is_unknown = is_missing
     words = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
     yield "unknown word", is_unknown & ~is_missing, words
     yield "missing", is_missing, ""
@@ -133,7 +137,8 @@ def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
     if (low, high) == (-0.5, 0.5) and is_other.any():  # what versions before 0.4.0 store for a column of zeros
         constant = 0.0
     if constant is not None:
-        if (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
+        has_scales = len(measured) > 1  # from `of_constant`
+        if not has_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
             yield "was constant", _beyond(values, low, high) > FAR, f"{constant:.12g}"
         return
     expected = f"{_rounded(low)} to {_rounded(high)}"

@@ -19,20 +19,24 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
-from math import floor, log10
+from math import asinh, floor, log10
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.dates import EPOCH, ORDERS, Dates, Order, dates_of
 from gossip.data.sources.numerals import MISSING, by_decimal_comma, numbers_of
-from gossip.data.sources.scaling import Column, constant_of, percentiles
+from gossip.data.sources.scaling import AROUND_CONSTANT, Column, constant_of, percentiles
 from gossip.errors import DataError
 
 WORDS_MOST = 30  # of a column: the most frequent ones
 WORD_SHARE = 0.005  # of the rows must have a word
 MISSING_SHARE = 0.05  # of a column, from which on it counts that a number is missing
 TAIL = 0.05  # a tail is long where half of the numbers lie on such a part of the range of all but the outermost
+# Of the features asinh(x / unit) of a constant column: the unit, in multiples of a constant other than 0, and half the
+# width of the range.
+SCALES = ((0.01, 3.0), (0.1, 0.5), (1.0, 0.03), (100.0, 1.5))
+SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 
 DATED = re.compile(
     rf"(days|month|weekday|hour)\((.+?)(?: as ({'|'.join(ORDERS)}))?(?: - {EPOCH})?\)( is missing)?", re.DOTALL
@@ -74,6 +78,23 @@ def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
     frequent = [word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, WORD_SHARE * len(words))]
     found = np.array(words)
     return [(f"{title} = {spelled[word] or 'nothing'}", (found == word).astype(np.float64)) for word in frequent]
+
+
+def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
+    """Features for a column that has one value here, and may vary in other members' tables; [] for other columns.
+
+    number: the value, if it is one. How far the others' numbers lie from it is unknown, so they get several scales.
+    """
+    if number is not None:
+        scales = [(float(f"{abs(number) * unit:g}"), reach) for unit, reach in SCALES] if number else SCALES_OF_ZERO
+        middles = [(unit, asinh(number / unit), reach) for unit, reach in scales]
+        return [(f"asinh({title} / {unit:g})", middle - reach, middle + reach) for unit, middle, reach in middles]
+    if len({*map(_plain, {*cells})}) != 1 or not _plain(cells[0]):
+        return []
+    if (dates := dates_of(cells)) is None:
+        return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
+    read, day = f"{title} as {dates.order}" if dates.order else title, float(dates.days[0])
+    return [(f"hour({read})", 0.0, 24.0) if np.isnan(day) else (f"days({read} - {EPOCH})", day - 365, day + 365)]
 
 
 def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], table: str) -> NDArray[np.float64]:
@@ -194,7 +215,7 @@ def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
             found.setdefault(title, []).append(name.removeprefix(f"{title} = "))
         else:
             found[title].append("some are missing" if name.endswith(" is missing") else "and their logarithm")
-    return {title: ", ".join(words) for title, words in found.items()}
+    return {title: ", ".join(dict.fromkeys(words)) for title, words in found.items()}
 
 
 def _short(number: float, span: float) -> str:

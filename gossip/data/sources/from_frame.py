@@ -1,13 +1,18 @@
-"""Reads a DataFrame of pandas, without importing pandas: its columns as those of a CSV file."""
+"""Reads a table with named columns from a program: a DataFrame, a structured array, or rows such as dicts.
+
+It does not import pandas. The columns are read as those of a CSV file.
+"""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 import numpy as np
 
-from gossip.data.sources.numbers import as_text, from_columns
+from gossip.data.sources.numbers import from_columns
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.source import Oddities, Source
 from gossip.errors import DataError
@@ -19,17 +24,24 @@ def is_frame(given: Any) -> bool:
     return hasattr(given, "columns") and hasattr(given, "iloc")
 
 
+def has_named_columns(given: Any) -> bool:
+    """Whether this is a table for `from_frame`, and neither a single row nor images."""
+    if isinstance(given, list | tuple):
+        return bool(given) and any(isinstance(name, str) for name in _by_name(given[0]) or ())
+    return is_frame(given) or (not hasattr(given, "iloc") and _by_name(given) is not None)
+
+
 def from_frame(frame: Any, labels: Any = None) -> tuple[Source, bytes]:
     """(the source of its rows, what differs where the data do). Raises DataError.
 
     labels: one for each row; None where a column of the frame has them.
     """
     heads, columns = columns_of(frame)
-    wanted = ""
+    wanted, rows = "", len(columns[0]) if columns else 0
     if labels is not None:
         words = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
-        if len(words) != len(frame):
-            raise DataError(f"table: {len(frame):,} rows and {len(words):,} labels; expected as many of both")
+        if len(words) != rows:
+            raise DataError(f"table: {rows:,} rows and {len(words):,} labels; expected as many of both")
         heads, columns = [*heads, str(getattr(labels, "name", None) or LABEL)], [*columns, words]
         wanted = f"column {len(heads)}"
     told = hashlib.sha256("\0".join([*heads, wanted]).encode(errors="surrogatepass"))
@@ -39,16 +51,42 @@ def from_frame(frame: Any, labels: Any = None) -> tuple[Source, bytes]:
     return from_columns(heads, columns, "table", Oddities(), wanted), told.digest()
 
 
-def columns_of(frame: Any) -> tuple[list[str], list[Cells]]:
-    """(the columns' names, their cells)."""
-    columns = [frame.iloc[:, number] for number in range(frame.shape[1])]
-    return [*map(str, frame.columns)], [_cells(column) for column in columns]
+def columns_of(given: Any) -> tuple[list[str], list[Cells]]:
+    """(the columns' names, their cells) of a table or a single row; both empty where it has no names.
+
+    A cell that only some rows have is missing in the others. Raises DataError.
+    """
+    if is_frame(given):
+        return [*map(str, given.columns)], [_cells(given.iloc[:, number]) for number in range(given.shape[1])]
+    named = _by_name(given)
+    is_of_columns = isinstance(given, Mapping) or not hasattr(given, "index")  # no Series or namedtuple
+    if named and is_of_columns and all(np.iterable(each) and not np.isscalar(each) for each in named.values()):
+        columns = [[*map(_text, each.values() if isinstance(each, Mapping) else each)] for each in named.values()]
+        if len(lengths := {*map(len, columns)}) > 1:
+            raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected one length")
+        return [*map(str, named)], [*columns]
+    is_listed = isinstance(given, list | tuple) or (isinstance(given, np.ndarray) and given.ndim == 1)
+    found = [*map(_by_name, given)] if named is None and is_listed else [named]
+    rows = [row for row in found if row is not None]
+    if 0 < len(rows) < len(found):
+        raise DataError(f"table: row {found.index(None) + 1} has no column names, but others do; name all, or none")
+    names = dict.fromkeys(name for row in rows for name in row)
+    return [*map(str, names)], [[_text(row.get(name)) for row in rows] for name in names]
 
 
-def rows_of(frame: Any) -> list[list[str]]:
-    """The names, then the rows, as text."""
-    heads, columns = columns_of(frame)
-    return [heads, *map(list, zip(*map(as_text, columns), strict=True))]
+def _by_name(given: Any) -> dict[Any, Any] | None:
+    """The cells of a row, or the columns of a table, by name; None where they have no names."""
+    if names := getattr(getattr(given, "dtype", None), "names", None):
+        return {name: given[name] for name in names}
+    if isinstance(given, tuple) and hasattr(given, "_fields"):
+        return dict(zip(given._fields, given, strict=True))
+    if is_dataclass(given):
+        return {each.name: getattr(given, each.name) for each in fields(given)}
+    if hasattr(given, "keys"):  # a dict, a Series, a row of sqlite3
+        return dict(given)
+    if names := getattr(given, "column_names", None) or getattr(given, "columns", None):  # Arrow, Polars
+        return {name: np.asarray(given[name]) for name in names}
+    return None
 
 
 def _cells(column: Any) -> Cells:
@@ -61,5 +99,7 @@ def _cells(column: Any) -> Cells:
 
 def _text(cell: Any) -> str:
     """Empty where pandas says that a cell is missing, for which it has several ways."""
+    if isinstance(cell, bytes):
+        return cell.decode(errors="replace")
     text = str(cell.tolist() if isinstance(cell, np.ndarray) else cell)
     return "" if cell is None or text in ("nan", "NaT", "<NA>") else text

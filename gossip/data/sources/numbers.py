@@ -19,6 +19,7 @@ from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import (
     DATED,
     Feature,
+    find_title,
     of_dates,
     of_new_rows,
     of_numbers,
@@ -44,6 +45,7 @@ NUMBERS = {"no", "nr", "num", "number", "nummer", "key"}  # the last word of oth
 NO_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}  # end so, too
 
 NO_NUMBER = re.compile(r"[][,()\s]+|np\.float\d\d")  # between the numbers of a list, as Python or NumPy prints it
+UNNAMED = re.compile(r"(column |_|f)?\d+")  # what gossip, namedtuple, NumPy and pandas call a column without a name
 
 Columns = Sequence[Cells]
 
@@ -140,11 +142,30 @@ def new_rows(
         heads = [*sources]
     elif not heads and sources.keys() <= {*(unnamed := _titles([""] * len(rows[0])))}:  # with its label, as adult.test
         heads = unnamed
-    if not body:
+    return new_columns(heads, [*zip(*body, strict=True)], columns, name, dtype)
+
+
+def in_place_of(heads: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
+    """The titles for columns with these heads: a model's `titles` where only the places can tell, else their own."""
+    own = _titles(heads)
+    if len(own) != len(titles) or all(find_title(title, own) for title in titles):
+        return own
+    pairs = [pair for pair in zip(own, titles, strict=True) if not find_title(pair[0], pair[1:])]
+    is_open = all(
+        (UNNAMED.fullmatch(head) or UNNAMED.fullmatch(title)) and not find_title(head, titles) for head, title in pairs
+    )
+    return titles if is_open else own
+
+
+def new_columns(
+    titles: Sequence[str], given: Columns, columns: Sequence[Column], name: str, dtype: Dtype
+) -> tuple[Inputs, list[Difference]]:
+    """As `new_rows`, from the titles and cells of the given columns."""
+    if not given or not len(given[0]):
         raise DataError(f"{name}: a table without rows")
-    unpacked, found = _unpacked(heads, [*zip(*body, strict=True)])
+    unpacked, found = _unpacked(titles, given)
     cells = with_decimal_mark(columns, {title: as_text(each) for title, each in zip(unpacked, found, strict=True)})
-    table = of_new_rows(names, cells, name)
+    table = of_new_rows([feature for feature, _, _ in columns], cells, name)
     return scaled(table, columns, dtype), differences(columns, cells, table)
 
 

@@ -1,0 +1,106 @@
+"""Applies what a user has changed since a node's last start, or refuses it with the command that would apply it.
+
+All members share the experiment, so nothing in it can change during a run: an option that contradicts it is an error.
+A member's own data are read again. What the swarm's form cannot take of them is left out, and named.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from gossip.data.class_names import further_classes
+from gossip.errors import NetworkError, SpecError
+from gossip.live.node_folder import NodeOptions, Past
+from gossip.live.node_start import as_before
+from gossip.spec.changed_data import note_on_kept_data
+from gossip.spec.members_data import Own
+from gossip.spec.own_data import Prepared, is_prepared
+from gossip.spec.units import seconds_of
+
+TOLD = ("share", "upload", "advertise")  # options that a user may have left out in order to be rid of them
+
+
+def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> NodeOptions:
+    """The options of a node that resumes. say: gets lines for the user. Raises SpecError, DataError."""
+    options, recipe = as_before(given, past), past.experiment.recipe
+    for key in TOLD:
+        if (value := getattr(options, key)) and not getattr(given, key):
+            say(f'--{key} {shlex.quote(value)} is kept from the last start; --{key} "" removes it')
+    if not recipe.is_own:
+        if note := note_on_kept_data(recipe):
+            say(note)
+        return options
+    before = past.run.notes().get("own", {})
+    options = replace(options, classes=given.classes or tuple(before.get("classes", ())))
+    named = ["--classes", ",".join(options.classes)] * bool(options.classes)
+    anew = given.anew or shlex.join(["gossip", "node", options.brought or "DATA", *named, "--fresh"])
+    own = given.own or (Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say))
+    if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
+        own = replace(own, anew=anew, known={**{name: name for name in recipe.classes}, **own.known})
+    if conflicts := _conflicts(given, past, before):
+        raise SpecError(f"{past.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {anew}")
+    return replace(options, own=own)
+
+
+def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
+    """The options, with `own` and `brought` filled in for a member that has data. data_dir: this machine's setting."""
+    own = options.own or (Own(data=Path(data_dir)) if data_dir else None)
+    if own is None or (isinstance(own.data, Path) and is_prepared(own.data) and options.own is None):
+        return options
+    return replace(options, own=own, brought=own.path)
+
+
+def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
+    """What run.json keeps under "own", so that a restart without DATA reads the data in the same way."""
+    label = options.own.label if options.own else options.label
+    return {"classes": options.classes, "label": label, "same_as": prepared.same_as}
+
+
+def note_on_form(options: NodeOptions, prepared: Prepared) -> str:
+    """A line on what a member's data have and the swarm cannot learn, with the remedy; "" if there is nothing."""
+    if not prepared.beyond_form or options.own is None:
+        return ""
+    shown = ", ".join(prepared.beyond_form[:10]) + " ..." * (len(prepared.beyond_form) > 10)
+    anew = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
+    return f"not learnt, because the swarm began without them: {shown}. For a new run with them: {anew}"
+
+
+def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: Callable[[str], object]) -> None:
+    """Report that a node listens at `found`, because its port is taken. Raises NetworkError if --listen is new."""
+    endpoints = wanted, found, past.options.get("listen", ""), past.options.get("listen_asked", "")
+    port, now, *before = (each.rpartition(":")[2] for each in endpoints)
+    if not found or port in ("0", now):
+        return
+    if options.listen and port not in before:
+        raise NetworkError(f"--listen {options.listen}: port {port} cannot be used; free it, or choose another")
+    say(f"port {port} cannot be used, so this node listens at {now}; once it is free, restart with --listen {wanted}")
+
+
+def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[str], object]) -> Own | None:
+    """The data of the last start, to be read again; None for their prepared copy."""
+    if not options.brought:
+        return None
+    if before and Path(options.brought).exists():
+        return Own(data=Path(options.brought), label=before["label"], known=before["same_as"], say=say)
+    again = f"gossip node DATA --run-dir {shlex.quote(str(options.run_dir or 'RUN'))}"
+    say(f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {again}")
+    return None
+
+
+def _conflicts(given: NodeOptions, past: Past, before: dict[str, Any]) -> list[str]:
+    train, classes, found = past.experiment.train, past.experiment.recipe.classes, []
+    if added := further_classes(given.classes, classes):
+        found.append(f"--classes adds {', '.join(added)}")
+    dropped = further_classes(before.get("classes", ()), given.classes) if given.classes else []
+    if dropped and given.own:
+        source, _ = given.own.open(past.experiment.recipe.label or "", classes)
+        if gone := further_classes(dropped, source.classes):
+            found.append(f"--classes leaves out {', '.join(gone)}")
+    if given.time and (train.early_stop_after or not train.time or seconds_of(given.time) != seconds_of(train.time)):
+        length = "until it stops improving" if train.early_stop_after or not train.time else f"for {train.time}"
+        found.append(f"--time is {given.time}, but this run trains {length}")
+    return found

@@ -1,0 +1,93 @@
+"""Keeps a saved experiment up to date with the folder or table that it was made for.
+
+Such an experiment names a prepared copy in the cache, and that copy notes its origin.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tomllib
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from gossip.backbones.catalog import NONE
+from gossip.data.chunks import RECIPE
+from gossip.data.recipes import Recipe
+from gossip.data.sources.account import account_in
+from gossip.data.sources.opening import stamp
+from gossip.data.sources.preparing import Report
+from gossip.data.store import cache_folder, cache_of
+from gossip.spec.experiment import Experiment, from_table
+from gossip.spec.own_data import ORIGIN, Origin, open_prepared, preparation_of
+
+
+def with_current_data(
+    experiment: Experiment, say: Callable[[str], object], report: Report = lambda done, total: None
+) -> Experiment:
+    """The experiment on its data as they are now, prepared again if they have changed. Raises GossipError.
+
+    A run's spec.toml has its own copy of the recipe, and keeps the data of that run. say: gets lines for the user.
+    """
+    recipe, folder = experiment.recipe, Path(experiment.data.recipe).parent
+    if (origin := _origin_in(folder)) is None:
+        if note := note_on_kept_data(recipe):
+            say(note)
+        return experiment
+    path = Path(os.fsdecode(origin.path))
+    if not path.exists():
+        say(f"{path} is no longer there, so its prepared copy is used; if it has moved: gossip train NEW_PATH")
+        return experiment
+    if stamp(path) == origin.stamp:
+        return experiment
+    before = open_prepared(folder)
+    if before.is_table:
+        work = preparation_of(path, origin.label or before.label, replace(origin.options, size=None))
+    else:  # the layers were chosen for this size
+        options = replace(origin.options, size=recipe.shape[:2])
+        work = preparation_of(path, origin.label, options, backbone=recipe.backbone or NONE)
+    if (now := work.finished()) is None:
+        say(work.forecast())
+        now = work.run(report)
+    for line in account_in(now.folder).lines(now.odd):
+        say(line)
+    if now.recipe.files == recipe.files:
+        return experiment
+    say(f"{path} has changed since the experiment was saved, and is used as it is now: {_changes(recipe, now.recipe)}")
+    found = from_table(tomllib.loads(experiment.to_toml(str(now.folder / RECIPE))), source=experiment.name)
+    return msgspec.structs.replace(found, note=experiment.note)
+
+
+def lacks_origin(experiment: Experiment) -> bool:
+    """Whether it names a copy in the cache that cannot be compared with its data, as those of earlier versions."""
+    folder = Path(experiment.data.recipe).parent
+    return folder.parent == cache_folder().resolve() and _origin_in(folder) is None
+
+
+def note_on_kept_data(recipe: Recipe) -> str:
+    """A line for the user where a run's data have changed since they were prepared on this machine; else ""."""
+    origin = _origin_in(cache_of(recipe))
+    if origin is None or not (path := Path(os.fsdecode(origin.path))).exists() or stamp(path) == origin.stamp:
+        return ""
+    return (
+        f"files of {path} have changed, but a run keeps the data that it began with; to train on them as they are "
+        f"now: gossip train {shlex.quote(str(path))}"
+    )
+
+
+def _origin_in(folder: Path) -> Origin | None:
+    try:
+        return msgspec.json.decode((folder / ORIGIN).read_bytes(), type=Origin)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def _changes(before: Recipe, now: Recipe) -> str:
+    parts = [f"{now.train_samples + now.test_samples:,} samples, from {before.train_samples + before.test_samples:,}"]
+    for what, one, other in (("added", now, before), ("removed", before, now)):
+        if names := sorted({*one.classes} - {*other.classes}):
+            parts.append(f"classes {what}: {', '.join(names)}")
+    return "; ".join(parts)

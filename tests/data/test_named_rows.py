@@ -1,0 +1,74 @@
+"""Rows whose cells have names are read by name, in whatever form a program holds them."""
+
+from __future__ import annotations
+
+from collections import namedtuple
+from collections.abc import Callable
+from dataclasses import make_dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import gossip
+from gossip.errors import DataError
+from gossip.runs import RunFolder
+from gossip.training.building import model_of
+
+pd = pytest.importorskip("pandas")
+
+FRAME = pd.DataFrame({"length": np.arange(20.0), "width": np.arange(20.0) % 7, "soil": ["clay", "sand"] * 10})
+LABELS = ["oat"] * 10 + ["rye"] * 10
+FORMS: dict[str, Callable[[Any], Any]] = {
+    "Series": lambda frame: [row for _, row in frame.iterrows()],
+    "dicts": lambda frame: frame.to_dict("records"),
+    "namedtuples": lambda frame: [*frame.itertuples(index=False)],
+    "dataclasses": lambda frame: [make_dataclass("Row", frame.columns)(*row) for row in frame.to_numpy()],
+    "structured array": lambda frame: frame.to_records(index=False, column_dtypes={"soil": "S4"}),
+}
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+
+
+def untrained(table: Any) -> gossip.TrainedModel:
+    experiment = gossip.experiment(table, LABELS)
+    run, model = RunFolder.create(experiment), model_of(experiment)
+    run.save_model(model, np.random.default_rng(1).normal(0, 0.2, model.dim).astype(np.float32), experiment)
+    return gossip.load_model(run.path)
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_rows_are_read_by_name(form: Callable[[Any], Any]) -> None:
+    model, rows = untrained(FRAME), form(FRAME[["width", "length", "soil"]])
+    expected = model.predict(FRAME.to_numpy().tolist())[1]
+    for given in (rows, [*rows], iter(rows)):
+        assert np.allclose(model.predict(given)[1], expected)
+    assert np.allclose(model.predict(rows[12])[1], expected[12])
+    with pytest.raises(DataError, match="no column 'width'"):
+        model.predict(form(FRAME.rename(columns={"width": "depth"}))[0])
+    assert untrained(form(FRAME)).columns == model.columns
+    assert gossip.experiment(form(FRAME.assign(label=LABELS))).recipe.classes == ("oat", "rye")
+
+
+def test_dicts_of_columns_and_uneven_rows() -> None:
+    model, (first, second) = untrained(FRAME), FRAME[10:12].to_dict("records")
+    for kind in ("list", "dict", "series"):
+        assert np.allclose(model.predict(FRAME.iloc[:, ::-1].to_dict(kind))[1], model.predict(FRAME)[1])
+    assert np.allclose(model.predict([first, dict(reversed(second.items()))])[1], model.predict(FRAME[10:12])[1])
+    assert model.predict([first, {"length": 1, "soil": "clay"}], warn=False).problems == [[], ["width: missing"]]
+    with pytest.raises(DataError, match="row 2 has no column names"):
+        model.predict([first, [1, 2, "clay"]])
+
+
+def test_places_count_where_one_side_has_no_names() -> None:
+    numbers = FRAME[["length", "width"]]
+    named, unnamed = untrained(numbers), untrained(numbers.to_numpy())
+    assert [name for name, _, _ in unnamed.columns] == ["column 1", "column 2"], "not the cached ones of the frame"
+    assert np.allclose(unnamed.predict(numbers)[1], named.predict(numbers)[1])
+    for row in (pd.Series([9, 2]), namedtuple("Row", ["length", "not valid"], rename=True)(9, 2)):
+        assert np.allclose(named.predict(row)[1], named.predict([9, 2])[1])
