@@ -5,7 +5,7 @@
     retrained    a CIFAR-10 model of which only the last layer is trained, on images of its size
 
 Each is trained twice: with classes that only one node holds, and with a tenth of everybody's pictures on top (`[data]
-share`). Accuracy is that of the nodes' own models on 612 held-out pictures, the mean and the worst; a guess is 1 %.
+share`). Accuracy is that of the nodes' own models on the held-out pictures, the mean and the worst; a guess is 1 %.
 Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
 
     python analysis/caltech101.py --init runs/cifar10 [--data GOSSIP_DATA/caltech101-subset] [--samples 80000]

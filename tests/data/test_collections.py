@@ -107,6 +107,8 @@ def test_files_are_recognised_by_content_and_look_prints_the_account(
         ("*, test/*", 2, 1),
         ("train/*, valid/*, extra/*, examples", 3, 1),
         ("train/*, test", 1, 0),
+        ("train/*, test/unknown", 1, 0),
+        ("images/*, annotations/*", 1, 0),
         ("train/*, test/Lotus, test/roses", 2, 1),
         ("train/phone/*, train/camera/*, test/*", 3, 1),
         ("phone/train/*, phone/test/*, camera/*", 3, 1),
@@ -142,6 +144,12 @@ def test_folders_that_are_not_classes(tmp_path: Path, folders: str, times: int, 
 def test_classes_that_resemble_other_folders(tmp_path: Path, folders: str) -> None:
     source = open_source(write(tmp_path, filled(folders)))
     assert {*source.classes} == {each.rpartition("/")[2] for each in folders.split(", ")} and not source.odd.lines()
+
+
+def test_doubtful_names_are_pointed_out(tmp_path: Path) -> None:
+    assert "1 (iPhone 13)" in open_source(write(tmp_path / "a", filled("*, iPhone 13"))).odd.lines()[0]
+    with pytest.raises(DataError, match="louts is only held out, and lotus is only trained on"):
+        open_source(write(tmp_path / "b", filled("train/*, test/rose, test/louts")))
 
 
 def test_two_possible_levels_are_settled_by_the_option_or_by_the_swarm(tmp_path: Path) -> None:

@@ -101,13 +101,14 @@ class Lookalikes:
         self._digests += [hash(sample.tobytes()) for sample in samples]
         if self._is_exact:
             return
-        self._nearer, values = NEARER[samples.dtype.name], samples.astype(np.float64)
+        self._nearer = NEARER[samples.dtype.name]
         if samples.dtype == np.uint8:
-            for axis in (1, 2):
-                values = np.add.reduceat(values, np.arange(SKETCH_SIDE) * values.shape[axis] // SKETCH_SIDE, axis)
+            count, height, width, channels = samples.shape
+            rows = _blocks(height) @ samples.reshape(count, height, -1).astype(np.float64)
+            values = _blocks(width) @ rows.reshape(-1, width, channels)
         else:
-            values = np.rint(values * 1024)  # whole numbers add up to the same on every machine
-        self._sketches.append(values.reshape(len(values), -1))
+            values = np.rint(samples.astype(np.float64) * 1024)  # whole numbers add up to the same on every machine
+        self._sketches.append(values.reshape(len(samples), -1))
 
     def pairs(self) -> list[tuple[int, int]]:
         """(an earlier sample, a later one that shows the same), numbered in the order in which they were added."""
@@ -122,3 +123,8 @@ class Lookalikes:
                 usual = np.partition(distances, NEIGHBOUR)[:, [NEIGHBOUR]]
                 found |= {(b, begin + a) for a, b in np.argwhere(distances * self._nearer**2 < usual).tolist()}
         return sorted((a, b) for a, b in found if a < b)
+
+
+def _blocks(side: int) -> NDArray[np.float64]:
+    """[SKETCH_SIDE, side]: the matrix that adds up the pixels of each block."""
+    return np.eye(SKETCH_SIDE)[np.arange(side) * SKETCH_SIDE // side].T.copy()

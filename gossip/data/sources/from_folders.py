@@ -15,19 +15,21 @@ from gossip.data.sources.account import some
 from gossip.data.sources.parts import (
     MONTH_OR_DAY,
     are_repeated,
+    doubtful_among,
     is_anonymous,
     is_bin,
-    is_unsorted,
     part_of,
     roles,
     split_named,
+    unsorted_among,
 )
 from gossip.data.sources.source import Item, Oddities
 from gossip.errors import DataError
 
 LEVELS = re.compile(r"folder:(-?[1-9]\d?(?:\+-?[1-9]\d?)*)")  # a value of --label
 PACKED = re.compile(r"(?<=.)(-samples( ?\(\d+\))?)?(\.(zip|tm|tar(\.\w+)?|t[gx]z|tbz2))?$", re.IGNORECASE)
-ITEMS_FROM, PER_ITEM_MOST = 6, 4  # so many folders with so few pictures in each are items, not classes
+ITEMS_FROM = 6  # so many folders with few pictures in each are items, not classes
+PER_ITEM_MOST = (2, 4)  # pictures: in the outer level, where a member may have small classes, and in the inner one
 
 Step = tuple[int, str]  # a folder's level, counted from 1, and its name
 
@@ -48,6 +50,7 @@ class Folders:
         self._drop_bins()
         while self._pass_parts() or self._pass_containers():
             pass
+        self._settle_splits()
 
     def is_held_out(self, name: str) -> bool | None:
         """What a picture's folders say of that."""
@@ -64,7 +67,8 @@ class Folders:
                 f"pictures into a folder per class, or add a table of labels; if they are classes: {self._option(0)}"
             )
         if inner := self._names(1):
-            why = f"each with all its subfolders ({some(inner)}); for those as classes: {self._option(1)}"
+            option = self._option(1) if self._is_nested() else "--label folder:-1"
+            why = f"each with all its subfolders ({some(inner)}); for those as classes: {option}"
             if not any(map(self._is_known, inside)) and self._is_nested() and not self._are_anonymous(1):
                 if are_repeated(inside.values()):
                     return self._label_crossed(odd)
@@ -78,6 +82,8 @@ class Folders:
         levels = " or ".join(map(str, sorted({steps[0][0] for steps in self._steps.values() if steps})))
         passed = f"; not classes: {some([*self._passed])}" * bool(self._passed)
         odd.classes_from = f"the folders at level {levels} ({some([*inside])}), {why}{passed}"
+        doubtful = (name for name in doubtful_among(inside) if not self._is_known(name))
+        odd.add("classes named like a date, a device or a bin; move them away if they are not classes", *doubtful)
         odd.leave_out(
             f"pictures in bins and other folders that are not classes; {self._option(0)} reads them",
             *(name for name, folder in self._folder_of.items() if folder in self._dropped),
@@ -173,6 +179,7 @@ class Folders:
         """Remove outermost folders that hold classes or unsorted pictures. Returns whether there were any."""
         inside = self._inside()
         others = {name: inner for name, inner in inside.items() if not self._is_known(name)}
+        unsorted = unsorted_among(inside) & others.keys()
         vague = {name for name in others if is_anonymous(name) or split_named(name) is not None}
         flat = {steps[0][1].casefold() for steps in self._steps.values() if len(steps) == 1}
         deeper = [(steps[0][1], name) for steps in self._steps.values() for _, name in steps[1:]]
@@ -180,14 +187,29 @@ class Folders:
         found = {outer for outer, name in deeper if outer in others and self._is_known(name)}
         is_vague = len(vague) == len(inside) or (2 * len(vague) >= len(inside) and are_repeated(inside.values()))
         for name in with_words & others.keys():
-            like_classes = {each.casefold() for each in inside[name]} & flat - {name.casefold()}
-            if is_vague or is_unsorted(name, inside) or 2 * len(like_classes) >= len(inside[name]):
+            like_classes = ({each.casefold() for each in inside[name]} & flat) - {name.casefold()}
+            if is_vague or name in unsorted or 2 * len(like_classes) >= len(inside[name]):
                 found.add(name)
         if found:
             self._pass(found)
             return True
-        unsorted = {name for name in others if is_unsorted(name, inside)}
         return self._drop(lambda steps: steps[0][1] in unsorted)
+
+    def _settle_splits(self) -> None:
+        """Follow splits inside some classes only, and drop a test part without labels, such as test/unknown."""
+        inner = {folder: split_named(steps[1][1]) for folder, steps in self._steps.items() if steps[1:]}
+        if {False, True} <= {*inner.values()}:
+            self._held_out |= {folder: part for folder, part in inner.items() if part is not None}
+        trained, tested = (
+            {
+                steps[0][1]
+                for folder, steps in self._steps.items()
+                if steps and self._held_out.get(folder, False) == part
+            }
+            for part in (False, True)
+        )
+        if len(tested) == 1 and not same_class(min(tested), [*trained]) and not self._is_known(min(tested)):
+            self._drop(lambda steps: steps[0][1] in tested)
 
     def _pass(self, names: Collection[str]) -> None:
         self._passed |= dict.fromkeys(sorted(names))
@@ -222,7 +244,7 @@ class Folders:
         sizes = Counter[str]()
         for folder, steps in self._steps.items():
             sizes.update({name: self._sizes[folder] for _, name in steps[at : at + 1]})
-        if len(sizes) >= ITEMS_FROM and max(sizes.values()) <= PER_ITEM_MOST and (at or not self._held_out):
+        if len(sizes) >= ITEMS_FROM and max(sizes.values()) <= PER_ITEM_MOST[at] and (at or not self._held_out):
             return True
         if at:
             return 2 * sum(is_anonymous(name) or any(map(str.isdecimal, name)) for name in sizes) > len(sizes)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path, PurePosixPath
 
-from gossip.data.class_names import in_one_spelling, same_class
+from gossip.data.class_names import in_one_spelling, meant, same_class
 from gossip.data.sources.account import some
 from gossip.data.sources.copies import without_copies
 from gossip.data.sources.from_folders import LEVELS, Folders
@@ -55,7 +55,7 @@ def from_pictures(tree: Tree, path: Path, label: str, known: Sequence[str]) -> S
             return source_of(tree, items, odd, path, reason, known)
         if items:
             single.append((items, odd, reason))
-        elif not notes.lines():
+        elif reason == UNNAMED and not notes.lines():
             notes = odd
     if known:
         odd, paths = Oddities(), {name: tree.with_archive(name) for name in tree.pictures}
@@ -69,7 +69,7 @@ def from_pictures(tree: Tree, path: Path, label: str, known: Sequence[str]) -> S
             f"{path}: --label {label} gives the pictures no classes; expected a column of a table that names them, "
             f"a level of folders such as folder:2, or {FILE_NAME}"
         )
-    items, odd, reason = single[0] if single else ([], notes, LOOSE)
+    items, odd, reason = single[0] if single else ([], notes, UNNAMED)
     return source_of(tree, items, odd, path, reason, known)
 
 
@@ -126,18 +126,33 @@ def source_of(
             odd.classes_from += f"; for those in {some(tables)}: --label COLUMN"
     else:
         items = _with_splits(items, odd)
+    if not known:
+        _refuse_typing_errors(items, path)
     sizes = [tree.sizes[item.name] for item in items]
     kept = [items[at] for at in without_copies(items, sizes, lambda at: tree.read(items[at].name), odd)]
     classes = {item.label for item in kept}
     if len(classes) < (1 if known else 2):
         only = f"of one class, {min(classes)}" if classes else "without a class"
+        found = odd.account(len(kept)).lines(odd.lines())[1:]
         raise DataError(
-            f"{path}: pictures {only}; expected a folder for each of two classes at least, or a table that names the "
-            "files and their labels" + "".join(f"; {line}" for line in odd.lines())
+            f"{path}: pictures {only}; expected a folder for each of two classes at least, a table that names the "
+            f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
+            + "".join(f"; {line}" for line in found)
         )
     odd.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
     names = [item.name for item in kept]
     return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd)
+
+
+def _refuse_typing_errors(items: list[Item], path: Path) -> None:
+    """A model gets no picture of test/lotsu right if it has learnt train/lotus."""
+    trained, tested = ({item.label for item in items if bool(item.is_held_out) == part} for part in (False, True))
+    for label, near in meant(sorted(tested - trained), sorted(trained - tested), {}).unsure.items():
+        if near:
+            raise DataError(
+                f"{path}: {label} is only held out, and {near} is only trained on; if they are one class, give them "
+                f"one name; otherwise add pictures of {label} to train on"
+            )
 
 
 def _with_splits(items: list[Item], odd: Oddities) -> list[Item]:

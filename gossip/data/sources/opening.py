@@ -37,6 +37,7 @@ NAMED_WITHIN = 20  # rows in which a table of pictures names one
 HEAD_BYTES = 1 << 16  # of a table, in which it does
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
 AROUND_MOST = 20_000  # files around any other table, among which the pictures may be that it names without ".jpg"
+FIGURES_MOST = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 SHOWN = 3
 READING = b"4"  # changes when the same data are read otherwise, so that what was prepared before is not used
 
@@ -114,13 +115,16 @@ def _from_table(path: Path, label: str) -> Source:
             del data, quick, words  # for the memory
             return from_columns(heads, columns, path.name, odd, label)
     rows = read_rows(data, path.name, odd, label)
+    cells = {cell.rpartition("/")[2] for row in rows[:NAMED_WITHIN] for cell in row}
+    if tree and any(name.rpartition("/")[2] in cells for name in tree.names):  # only then are other files opened
+        pictures = tree.pictures
     refused = DataError(f"{path}: names pictures that are not in its folder; put the table beside them")
     if not _name_pictures(rows, pictures):
         try:
             return from_number_table(rows, path.name, odd, label)
         except DataError as error:
             refused = DataError(f"{error}{about_sheets(path.name, odd)}")
-    if tree and tree.pictures and (items := label_by_table(rows, tree.pictures, path.name, odd, label)):
+    if tree and pictures and (items := label_by_table(rows, tree.pictures, path.name, odd, label)):
         return source_of(tree, items, odd, path, UNNAMED)
     raise refused
 
@@ -142,12 +146,12 @@ def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
         from gossip.data.sources.parquet import from_parquet
 
         return from_parquet(files, label)
-    missed = {why: names for why, names in tree.survey().left_out.items() if why in MISSED}
-    if 2 * sum(map(len, missed.values())) > len(tree.names):
-        found = "; ".join(line_of(why, len(names), names) for why, names in missed.items())
-        raise DataError(f"{path}: no pictures there that can be read, but {found}")
     single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
     single = single or tables_by_content(tree)
+    missed = {why: names for why, names in tree.survey().left_out.items() if why in MISSED}
+    if sum(map(len, missed.values())) > (FIGURES_MOST if single else 0):
+        found = "; ".join(line_of(why, len(names), names) for why, names in missed.items())
+        raise DataError(f"{path}: no pictures there that can be read, but {found}")
     if len(single) == 1 and single[0].lower().endswith(".npz"):
         return from_npz(tree.read(single[0]), single[0])
     if len(single) == 1:

@@ -35,7 +35,7 @@ UNSORTED = re.compile(
 )
 # Classes beside other classes, as phone beside cup, but not if all folders are called so.
 ANONYMOUS = re.compile(
-    rf"{MONTH}|.*\b{YEAR} \d\d \d\d\b.*"
+    rf"{MONTH}|(spring|summer|autumn|fall|winter) {YEAR}|.*\b{YEAR} \d\d \d\d\b.*"
     r"|(\w+ ?s |my |old |new |from )?((i|smart|cell)?phone|ipad|camera|webcam|dslr|gopro|sd card)( \d.*| [a-z])?"
     r"|(pixel|galaxy|canon|nikon) (\w+ )?\d.*|(tablet|drone|scanner|android|mobile|cam|device|set)( \d+)?"
     r"|images?|imgs?|photos?|pictures?|pics|data|originals?|edited|jpe?g|png"
@@ -111,10 +111,10 @@ def is_anonymous(name: str) -> bool:
     )
 
 
-def is_unsorted(name: str, beside: Collection[str]) -> bool:
-    """Whether a folder is not a class, even beside classes. Beside 500 and 1000, the name 2000 is not a year."""
-    numbers = (other for other in beside if name[0].isdecimal() and other[0].isdecimal())
-    return bool(UNSORTED.fullmatch(_spaced(name))) and all(map(is_anonymous, numbers))
+def unsorted_among(names: Collection[str]) -> set[str]:
+    """The folders that are not classes, even beside classes. Beside 500 and 1000, the name 2000 is not a year."""
+    are_dates = all(is_anonymous(name) for name in names if name[0].isdecimal())
+    return {name for name in names if UNSORTED.fullmatch(_spaced(name)) and (are_dates or not name[0].isdecimal())}
 
 
 def is_bin(name: str, folders: Collection[str]) -> bool:
@@ -124,7 +124,16 @@ def is_bin(name: str, folders: Collection[str]) -> bool:
         return not any(map(WASTE.match, others))
     if plain == "archive":
         return any(other.startswith(("google ", "photos from ")) for other in others)
-    return "images" in others if plain == "masks" else bool(BINS.fullmatch(plain))
+    if plain in ("masks", "annotations", "segmentations", "ground truth"):
+        return "images" in others or (plain == "ground truth" and "test" in folders)
+    return bool(BINS.fullmatch(plain))
+
+
+def doubtful_among(classes: Collection[str]) -> list[str]:
+    """The classes that may be a mistake: "iPhone 13" or "images", but not "phone" or "May"."""
+    plain = {name for name in classes if name.isalnum() and name.casefold() not in ("images", "photos", "pictures")}
+    found = {name for name in classes if is_bin(name, classes) or (is_anonymous(name) and name not in plain)}
+    return sorted(found | unsorted_among(classes) - {"test"})
 
 
 def _spaced(name: str) -> str:

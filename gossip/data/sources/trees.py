@@ -25,7 +25,6 @@ from typing import IO, Any, BinaryIO, cast
 from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import part_of
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CLOSED, why_hidden, why_left_out
-from gossip.data.sources.picture_files import is_picture as is_picture
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
