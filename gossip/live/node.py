@@ -227,7 +227,7 @@ class _TrainingNode:
             self.transport.watch(sys.stdin.fileno(), self._on_standard_input)
         # Only now: a node that joins with this ticket must get an answer.
         self.console.on_ticket(ticket_of(self.entry, self.transport))
-        if not self.entry.seeds and (note := ticket_note([self.transport.address])):
+        if not self.entry.seeds and not self.options.open_port and (note := ticket_note([self.transport.address])):
             _notify(self.options, self.console, note)
         try:
             self.loop.run(self._each_round)
