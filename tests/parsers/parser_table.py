@@ -281,7 +281,7 @@ def picture(shade: int, kind: str = "PNG") -> bytes:
     return stream.getvalue()
 
 
-PICTURES = {f"{label}/{n}.png": picture(9 * n) for label in ("cat", "dog") for n in range(3)}
+PICTURES = {f"{label}/{n}.png": picture(9 * n + ord(label[0])) for label in ("cat", "dog") for n in range(3)}
 
 
 def zips() -> list[bytes]:
