@@ -112,13 +112,13 @@ class OwnData(WholeData):
             *account_in(self.prepared.folder).lines(self.prepared.odd),
             f"yours: {counts}; {len(self.dataset.test_labels):,} of them only test the model",
         ]
+        if begins and (words := _words(self._experiment.recipe)):
+            lines.append(f"members see the names of your columns, and these words: {words}")
         features = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
             rest = "features can reveal what a photo shows" if features else "the others stay here"
             return [*lines, f"{features}{self._count:,} of them go to all members ({_size(*self.shared)}); {rest}"]
         lines.append("they stay on this machine")
-        if begins and (words := _words(self._experiment.recipe)):
-            lines.append(f"members see the names of your columns, and these words: {words}")
         if begins:
             few, count = parcel(self.dataset, ADVISED)
             lines.append(

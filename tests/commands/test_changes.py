@@ -199,6 +199,11 @@ def test_an_option_that_is_kept_is_named() -> None:
     assert "--share 50% is kept" in start(FOUNDER).said
 
 
+def test_a_member_that_shares_is_told_which_words_others_see() -> None:
+    Path("t.csv").write_text("age,site,label\n" + "".join(f"{n},north,{n % 2}\n" for n in range(20)))
+    assert "these words: site: north" in start("node t.csv --share 10%").said
+
+
 def test_a_new_port_that_is_taken_is_refused() -> None:
     start(FOUNDER)
     with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(GossipError, match="cannot be used"):
