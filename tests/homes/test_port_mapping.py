@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from home_lab import internet
 from homelab import Host, Internet
+from processes import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("port_mapping")]
 
@@ -57,9 +58,10 @@ def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str
         assert next(first) == f"{home.outside}:7700 {protocol}"
         with mapper(home.machines[1]) as second:
             port = next(second).removeprefix(f"{home.outside}:").removesuffix(f" {protocol}")
-            assert sorted(home.mapped_ports()) == sorted([7700, int(port)])
+            # While miniupnpd renews a mapping by NAT-PMP, it is missing for a moment.
+            wait_until(lambda: sorted(home.mapped_ports()) == sorted([7700, int(port)]), 10.0, "both are mapped")
             caller.run(sys.executable, "-c", CALLER, home.outside, port)
-        assert home.mapped_ports() == [7700]
+        wait_until(lambda: home.mapped_ports() == [7700], 10.0, "the first one stays")
 
         network = home.outside.rpartition(".")[0]
         home.router.configure(
