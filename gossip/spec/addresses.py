@@ -27,8 +27,7 @@ ADVERTISE_EXPECTED = (
     f'{ADDRESS_EXPECTED}; up to {ADDRESSES_MAX} of them with commas between; or "{NONE}" for a node that only dials out'
 )
 ENDPOINT_EXPECTED = "tcp://HOST:PORT, like tcp://0.0.0.0:7700 or tcp://[::1]:7700, with a port from 0 to 65535"
-# Parts of the advice for a ticket with private addresses only.
-ONE_NETWORK = "this ticket works in the local network only; for others, start"
+# The advice for a ticket that works in one network only.
 WAYS_IN = (
     "--open-port or --meet HOST (a public machine that runs `gossip meet`), or forward a fixed port to it and add "
     "--listen PORT --advertise ROUTER:PORT; then use its new ticket"
