@@ -423,12 +423,17 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
 
     Example: gossip deploy script slurm mnist-mlp count=8 hours=4 > job.sh; sbatch job.sh
     """
+    from gossip.data.sources.opening import is_own_data
     from gossip.deploy.ssh.features import features_here
     from gossip.deploy.ssh.remote.job_script import job_script
+    from gossip.spec import is_known
 
+    if not is_known(spec) and is_own_data(spec):
+        raise SpecError(f"{spec}: data, but a job script needs an experiment file; gossip plan {spec} writes one")
     experiment = experiments.ready(experiments.read(spec, backbone))
-    swarm = _new_swarm(system, experiment, words, data_dir)
-    if folder := features_here(experiment):
+    folder = features_here(experiment)  # named in the script, because a job may have another cache
+    swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))
+    if folder:
         where = data_dir or "the cluster, and name the copy with --data-dir"
         click.echo(f"the jobs need the features in {folder}; unless they see that folder, copy it to {where}", err=True)
     click.echo(job_script(swarm.told(), list(swarm.nodes), output="", is_by_hand=True), nl=False)

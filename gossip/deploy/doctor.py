@@ -193,6 +193,8 @@ def _kernel_cache() -> Finding:
 def _data(experiment: Experiment | None) -> Finding:
     if experiment is None:
         return Finding("data", UNKNOWN, "no experiment: give one, or a ticket", "gossip doctor experiment.toml")
+    if experiment.recipe.is_own:
+        return Finding("data", UNKNOWN, "each member of this swarm brings its own", "gossip data look FOLDER")
     from gossip.data.store import find_here, load_dataset
     from gossip.errors import DataError
 

@@ -12,6 +12,7 @@ from PIL import Image
 
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES, Backbone
+from gossip.spec.own_data import experiment_for
 
 COLOURS = {"red": (200, 40, 40), "green": (40, 200, 40), "blue": (40, 40, 200)}
 MATRIX = np.random.RandomState(0).standard_normal((12, 24)).astype("<f4")
@@ -54,6 +55,16 @@ def install(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Backbone:
     (folder / "tiny" / "model.safetensors").write_bytes(WEIGHTS)
     weights.named(str(folder / "tiny"))
     return TINY
+
+
+def write_experiment(folder: Path) -> Path:
+    """An endless experiment on features. They are in folder/cache, which no process takes for its cache."""
+    folder.mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        install(patch, folder)
+        experiment = experiment_for(write_photos(folder / "photos"), None, 2, {"train.samples": 10**9}, TINY.name)
+    (folder / "photos.toml").write_text(experiment.to_toml())
+    return folder / "photos.toml"
 
 
 def write_photos(folder: Path, classes: tuple[str, ...] = tuple(COLOURS), count: int = 10, seed: int = 0) -> Path:

@@ -16,6 +16,7 @@ from cluster import Cluster, slurm
 from laboratory import SITE, LabMachine, Laboratory, laboratory, poll, preinstall, wait_for_members, write_spec
 from namespaces import machines
 from processes import GOSSIP, patient
+from tiny_backbone import write_experiment
 
 from gossip.observe import read_events
 
@@ -94,7 +95,10 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
 
 
 def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
-    """Each machine has its own disk: the jobs find each other by what the queue knows, and train as one swarm."""
+    """Each machine has its own disk: the jobs find each other by what the queue knows, and train as one swarm.
+
+    They read a backbone's features from the user's cache, which is not theirs.
+    """
     own = tmp_path / "own"
     own.mkdir()
     command = [
@@ -102,14 +106,15 @@ def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
         "deploy",
         "script",
         "slurm",
-        write_spec(tmp_path, 2),
+        write_experiment(tmp_path / "user"),
         "count=2",
         "cpus=4",
         f"python={sys.executable}",
     ]
-    script = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    users = os.environ | {"GOSSIP_CACHE": str(tmp_path / "user" / "cache")}
+    script = subprocess.run(command, env=users, capture_output=True, text=True, check=True).stdout
     with machines(3) as (login, *nodes), slurm(tmp_path / "slurm", login, nodes, private=own) as cluster:
-        cluster.ask("env", f"PYTHONPATH={SITE}", "sbatch", given=script, folder=own)
+        cluster.ask("env", f"PYTHONPATH={SITE}", f"GOSSIP_CACHE={own}/cache", "sbatch", given=script, folder=own)
 
         def members() -> list[int]:
             logs = [log for folder in cluster.own_folders() for log in folder.glob("runs/*/nodes/*/run/events.jsonl")]

@@ -18,9 +18,10 @@ from gossip import spec
 from gossip.backbones.extractor import Extractor
 from gossip.cli import cli
 from gossip.data.store import load_dataset
-from gossip.deploy.doctor import _backbone, memory_needed
+from gossip.deploy.doctor import _backbone, _data, memory_needed
 from gossip.errors import SpecError
 from gossip.spec.features import with_features
+from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import preparation_of
 
 SPEC = """# mine
@@ -121,6 +122,23 @@ def test_plan_and_doctor_compute_nothing() -> None:
     after = run("plan", str(FILE), "--seconds", "0.1")
     assert "features" not in after
     assert (after["parameters"], after["memory"]["data"]) == (before["parameters"], before["memory"]["data"])
+
+
+@pytest.mark.slow
+def test_plan_and_doctor_take_a_swarm_of_members_photos() -> None:
+    """`gossip deploy measure` runs this plan on each host."""
+    swarm = begin_with(Own(data=Path("photos")), (), "")
+    Path("recipe.toml").write_text(spec.recipe_to_toml(swarm.recipe))
+    FILE.write_text(swarm.to_toml("recipe.toml"))
+    write_photos(Path("mine"), ("blue",), seed=1)
+    assert run("plan", str(FILE), "--data-dir", "mine", "--seconds", "0.1")["parameters"] == 3 * (TINY.features + 1)
+    assert "brings its own" in str(_data(spec.from_canonical(swarm.canonical())))
+
+
+def test_a_job_script_names_the_folder_of_the_features() -> None:
+    script = CliRunner().invoke(cli, ["deploy", "script", "pbs", str(FILE)]).stdout
+    assert f'"data_dir": "{Path(with_features(spec.load(FILE)).data.recipe).parent}"' in script
+    assert "gossip plan photos writes" in CliRunner().invoke(cli, ["deploy", "script", "pbs", "photos"]).output
 
 
 @pytest.mark.slow

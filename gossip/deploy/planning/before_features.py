@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from gossip.data.recipes import Recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.spec import Experiment
 from gossip.spec.features import Features
+from gossip.spec.members_data import Own, in_form
 from gossip.spec.units import duration
 
 
@@ -27,7 +29,10 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
             stand_in = Dataset(*_random(recipe, recipe.train_samples), *_random(recipe, recipe.test_samples))
             return experiment.on_features(recipe, ""), stand_in, to_do
         experiment = features.experiment_on(prepared)
-    return experiment, load_dataset(experiment.recipe, experiment.node.data_dir), {}
+    folder = experiment.node.data_dir
+    if experiment.recipe.is_own and folder:  # a member's photos or table, as its node reads them
+        folder = str(in_form(Own(data=Path(folder)), experiment.recipe).folder)
+    return experiment, load_dataset(experiment.recipe, folder), {}
 
 
 def feature_lines(found: dict[str, Any]) -> list[str]:

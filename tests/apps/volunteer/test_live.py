@@ -14,6 +14,7 @@ from lent_machine import nobody, publish, terminal
 from namespaces import two_machines
 from paced import PACED
 from processes import GossipProcess, spec_text, wait_until
+from tiny_backbone import write_experiment
 
 from gossip.apps.directory.client import contacts
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
@@ -120,6 +121,14 @@ def test_members_keep_a_run_within_reach(start: Start, tmp_path: Path) -> None:
     wait_until(lambda: read_swarm_file(run).address, 60.0, "it knows its address")
     report(address, "", OpenRun(id=run.name, title="", entry_id=told["id"]), run)
     assert read_swarm_file(run).key in [each.key for each in contacts(address, told["id"])]
+
+
+def test_a_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: Path) -> None:
+    words = ("node", write_experiment(tmp_path / "user"), "--listen", LOOPBACK, "--run-dir", "owner")
+    owner = start(*words, name="owner", GOSSIP_CACHE=str(tmp_path / "user" / "cache"))
+    words = ("volunteer", owner.wait_for_text("gossip node --join ", 90.0), *OPTIONS, "--listen", LOOPBACK)
+    assert wait_for_work(start(*words, name="volunteer", GOSSIP_CACHE=str(tmp_path / "lent")))["members"] == 2
+    assert [*tmp_path.glob("lent/*/manifest.json")] and not (tmp_path / "lent" / "backbones").exists()
 
 
 def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
