@@ -172,6 +172,7 @@ def preparation_of(
     """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError."""
     path = path.expanduser()
     source, stamped = open_source(path, label), stamp(path)
+    source = source.as_published() if folder else source
     work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
     if folder is None:  # any other folder may be published
         work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options)

@@ -121,6 +121,13 @@ def test_a_joiner_is_told_how_dates_are_read(
     assert [told in line for line in odd] == ([True] if told else [])
 
 
+@pytest.mark.parametrize(("gap", "dtype"), [(0, "uint8"), (10_000, "float32")])
+def test_a_small_table_is_prepared_in_bytes_only_where_these_suffice(tmp_path: Path, gap: int, dtype: str) -> None:
+    rows = (f"{n / 10 + gap * (n > 50)},{'xy'[n % 2]}\n" for n in range(100))
+    (tmp_path / "t.csv").write_text("a,label\n" + "".join(rows))
+    assert preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run().recipe.dtype == dtype
+
+
 def test_a_prepared_table_keeps_all_its_numbers_apart(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("a,label\n" + "".join(f"{n / 10},{'xy'[n % 2]}\n" for n in range(1_000)))
     prepared = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -18,6 +18,8 @@ from gossip.data.sources.scaling import as_levels
 
 HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
+
+ROWS_IN_BYTES_MAX, KEPT_APART_MIN = 128, 2 / 3  # see `Source.as_published`
 
 
 class Item(NamedTuple):
@@ -145,6 +147,19 @@ class Source:
     def classes(self) -> tuple[str, ...]:
         """The labels that occur, in the order in which people count: 2 before 10."""
         return in_order({item.label for item in self.items})
+
+    def as_published(self) -> Source:
+        """A small table in bytes, where these tell most of each column's numbers apart; any other source unchanged.
+
+        All versions then prepare the same files, whose checksum an experiment may state.
+        """
+        if not self.columns or self.dtype == "uint8" or len(self.items) > ROWS_IN_BYTES_MAX:
+            return self
+        exact = np.stack([self.reader.pixels(row, self.reader.shape(row), "crop") for row in range(len(self.items))])
+        columns = exact.reshape(len(exact), -1).T[: len(self.columns)]
+        if any(len({*as_levels(column)}) < max(2, KEPT_APART_MIN * len({*column})) for column in columns):
+            return self
+        return replace(self, reader=Pixels(as_levels(exact)), dtype="uint8")
 
 
 class Pictures:
