@@ -176,6 +176,7 @@ class Mixer:
         it was before.
         unmoved: bool[blocks in the offer], true for blocks that neither side may move; None if all may move.
         A block of our own that is in flight is answered like any other: if it were refused, some would starve.
+        A peer with a worse model gets its whole update even if we drop ours, or an honest one could never recover.
         Raises PeerError, with x unchanged, if the codec cannot read the offer.
         """
         if self.coder.needs_survey:
@@ -183,6 +184,7 @@ class Mixer:
         n = offer.blocks.size
         with self.frozen.held(x, self.ref), self.variances.widened(x):
             applied = self.coder.respond(x, offer, np.zeros(n, np.bool_) if unmoved is None else unmoved)
+            told = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
             update, share = self._follow(x, offer.blocks, applied, peer)
         failed = applied.failed
         self._answers += 1
@@ -197,7 +199,7 @@ class Mixer:
             self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
         if share < 1.0:
             statistics = replace(statistics, is_followed=False)
-        return self.coder.answer(x, offer, applied, own, peer), statistics
+        return self.coder.answer(x, offer, told, own, peer), statistics
 
     def apply(
         self,

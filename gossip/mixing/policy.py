@@ -44,6 +44,10 @@ class Policy:
         """Whether what is left of the update may stay. If not, the policy has taken it from the vectors."""
         return True
 
+    def is_worse(self, peer: bytes) -> bool:
+        """Whether this peer is to move towards us even where we do not follow it."""
+        return False
+
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
         """Take note of what has stayed of an update. failed: bool[its blocks], true where nothing was mixed."""
 
@@ -130,6 +134,9 @@ class ExchangePolicy(Policy):
     def is_non_iid(self) -> bool:
         """A report: the rule does not depend on it."""
         return self.controls.heterogeneity >= NON_IID_FROM
+
+    def is_worse(self, peer: bytes) -> bool:
+        return self.trust.is_worse(peer)
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
         """The trainer has common samples: see `Trust.judge_by`. Without any, only long updates are cut."""

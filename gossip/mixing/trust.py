@@ -78,6 +78,10 @@ class Trust:
         """
         return {key for key, peer in self._peers.items() if self._is_hostile(peer)}
 
+    def is_worse(self, key: bytes) -> bool:
+        """Whether rule 2 has found this peer's model to be worse than ours."""
+        return key in self._peers and self._harm_of(self._peers[key]) == 1.0
+
     def _is_hostile(self, peer: PeerStats) -> bool:
         config = self._config
         if peer.strikes >= config.known_from:

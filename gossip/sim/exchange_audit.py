@@ -5,6 +5,7 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
 - the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
 - where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
+- the offerer moves by itself only where the partner's defence has found its model to be worse;
 - a block that could be read moves towards the one offered, never away from it.
 """
 
@@ -36,6 +37,7 @@ class ExchangeAudit:
         self.mixed_in_part = 0  # of these: the offerer's policy dropped some or all of the update
         self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
         self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
+        self.one_sided: set[Exchange] = set()  # answered by a node that takes the offerer's model to be worse
         self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
         self._blocks = 0  # answered so far
         self._misread: dict[tuple[str, str, int], None] = {}  # who offered, who answered, the block that moved away
@@ -90,6 +92,8 @@ class ExchangeAudit:
         left = np.abs(after - before + theirs)
         if is_partial:
             left = np.minimum(left, np.abs(after - before))
+        if exchange in self.one_sided:
+            left = np.minimum(left, np.abs(theirs))
         left = np.delete(left.reshape(-1, BLOCK), taken, 0)
         require(left.max(initial=0) <= _rounding(before), f"the sum of both sides of {exchange} is kept")
 
@@ -120,6 +124,8 @@ class AuditedWorkers(InlineWorkers):
             return
         trainer, before = self._trainer, self._trainer.x.copy()
         counts_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.coder.lost_blocks()
+        if isinstance(effect, ev.Respond) and trainer.replica.policy.is_worse(effect.peer):
+            self._audit.one_sided.add((self._names[effect.peer], effect.header.number))
         super()._do(effect)
         counts = trainer.replica.mixer.statistics()
         if isinstance(effect, ev.PickBlocks):

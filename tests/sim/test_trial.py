@@ -40,6 +40,13 @@ def test_a_trial_is_the_same_each_time() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [130, 158])
+def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int) -> None:
+    """Misdirected answers take it far away, and the others stop following it."""
+    assert not play(seed).kept_apart
+
+
+@pytest.mark.slow
 def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.NEAR", 0.15)  # nearer than members get without any exchange
     assert not play(0).kept_apart
