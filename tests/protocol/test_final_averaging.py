@@ -121,17 +121,18 @@ def test_patience_ends(membership: Membership) -> None:
 
 
 def test_the_departed_are_not_waited_for(membership: Membership) -> None:
-    """Nor is one that is done, nor a newcomer that never got its state."""
+    """Nor is one that is done, nor for long a newcomer that never gets its state."""
     machine = settling(membership)
     hear(membership, A, Phase.DONE)
     assert machine.is_over([A, B], 0.1)
     hear(membership, A, Phase.TRAINING, sequence=2)
+    machine = settling(membership)
     assert not machine.is_over([A, B], 0.1)
     hear(membership, A, Phase.TRAINING, sequence=3, state=State.LEFT)
     assert machine.is_over([A, B], 0.2)
     hear(membership, B, Phase.JOINING)
     assert not machine.is_over([A, B], 0.3)
-    assert machine.is_over([A, B], 0.3 + LONELY_S)
+    assert machine.is_over([A], 0.3) and machine.is_over([A, B], 0.3 + PATIENCE_S)
 
 
 def test_who_has_nobody_left_to_mix_with_goes(membership: Membership) -> None:

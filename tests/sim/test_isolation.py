@@ -9,7 +9,8 @@ from gossip.protocol.ending.stopping import FOLLOWED
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.isolation import FOLLOW_AFTER_S, GRACE_S
 from gossip.protocol.newcomers.joining import ENDED_FIRST
-from gossip.sim.swarm import SimSwarm, SwarmSettings
+from gossip.runs.node_result import node_result
+from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 CALM = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
 
@@ -26,6 +27,11 @@ def star(homes: int, settings: SwarmSettings = CALM) -> SimSwarm:
     assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
     swarm.run(3)
     return swarm
+
+
+def result_of(node: SimNode, outcome: str) -> dict[str, object]:
+    figures = {"samples": 0, "accuracy": 0.0, "looked_at": 10, "longest_gap_s": 0.0, "failed_share": 0.0}
+    return node_result("n", node.node, node.ledger, outcome=outcome, why="", steps=node.node.life.done.steps, **figures)
 
 
 def alarms(swarm: SimSwarm) -> list[str]:
@@ -73,6 +79,7 @@ def test_a_node_that_ends_alone_is_still_cut_off_also_after_a_restart() -> None:
     for name in ("h0", "h1"):
         node = swarm.nodes[name].node
         assert node.life.settling.has_begun and node.membership.cut_off_from == 2
+        assert result_of(swarm.nodes[name], "finished")["outcome"] == "cut off"
 
 
 def test_a_founder_whose_guests_have_left_is_not_cut_off_also_after_a_restart() -> None:
@@ -130,6 +137,7 @@ def test_a_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None
     end_alone(swarm, "hub")
     assert swarm.run(20, lambda: not late.alive), story(swarm)
     assert late.said("leaving")[0]["why"] == ENDED_FIRST
+    assert result_of(late, "left")["accuracy"] is None
 
 
 def test_a_single_guest_does_not_end_the_founders_run() -> None:

@@ -292,6 +292,14 @@ def test_who_comes_too_late_does_not_wait_for_ever() -> None:
     assert late.engine.finished == "the run ended before this node had its state"
 
 
+def test_the_others_stay_until_a_late_newcomer_has_the_model() -> None:
+    swarm = swarm_of(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
+    assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
+    late = swarm.add("late", ("n0",))
+    assert swarm.run(15, lambda: not swarm.alive())
+    assert late.node.life.holds_the_swarms, story(swarm)
+
+
 class _Deaf:
     """Workers that never load a fragment."""
 

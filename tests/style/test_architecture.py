@@ -57,8 +57,8 @@ MAY_IMPORT = {
     "apps.board": "apps.queue apps.volunteer backbones data history identity live observe process runs util",
     "api": "backbones data deploy live net observe rule runs sim spec ui",
     "commands": "apps backbones data deploy identity kernels live models net observe protocol runs sim spec thanks "
-    "training ui util",
-    "cli": "commands data deploy live observe runs spec ui __version__",
+    "history training ui util",
+    "cli": "commands data deploy history live observe runs spec ui __version__",
     "__main__": "cli observe ui util",
     "__init__": "api util",
 }

@@ -12,7 +12,7 @@ of a step answers at its end, so that the time of a step comes on top.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from gossip.protocol.ending.dimension_exchange import DimensionExchange
 from gossip.protocol.interface.messages import Phase, State
@@ -55,6 +55,7 @@ class FinalAveraging:
         self.averaged = 0  # exchanges so far
         self.is_cut_short = False  # it has ended at its time limit, with models that differ
         self.by_download = is_streamed  # the trainer computes the mean (streaming/means.py), and then calls `release`
+        self._is_complete = False
         self._is_released, self._averaged_at = False, -math.inf
         self.exchanges = exchanges
         self._membership = membership
@@ -146,7 +147,7 @@ class FinalAveraging:
 
     def should_exchange(self, round_trip_s: float, chance: float, now: float) -> bool:
         """Should an exchange begin now? chance: a random number from 0 to below 1."""
-        if self.by_download:
+        if self.by_download or self._is_complete:
             return False
         apart_s, self._round_trip_s = min(APART * round_trip_s, APART_MAX_S), round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
@@ -161,7 +162,14 @@ class FinalAveraging:
         self._exchange_at = now + apart_s * (0.5 + chance)
         return True
 
-    def is_over(self, linked: Iterable[bytes], now: float) -> bool:
+    def is_over(self, linked: Collection[bytes], now: float) -> bool:
+        """May this node leave? A linked newcomer has until PATIENCE_S to download the model."""
+        if not self._is_complete:
+            self._is_complete = self._do_models_agree(linked, now)
+        joining = (member.key for member in self._membership.alive() if member.status.phase == Phase.JOINING)
+        return self._is_complete and (now - self._began_at > PATIENCE_S or not any(key in linked for key in joining))
+
+    def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
         """Have all partners stopped training, and do our models agree? Also True if there is nobody to wait for."""
         if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
@@ -148,7 +149,8 @@ class Joiner:
         """Why no member will give us a state any more, in one sentence; "" while one still may."""
         if self.is_done or self._alone_since == math.inf:
             return ""
-        if progress.is_over or is_stopped:
+        members = self._membership.members
+        if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.enders):
             return ENDED_FIRST
         has_part = self._without_copy < len(self._copies)
         alone_s = now - self._alone_since
