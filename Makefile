@@ -92,13 +92,13 @@ $(TORCH): | $(ANALYSIS)
 	@$(PIP) --retries 1 $(CPU_BUILD) 2>/dev/null \
 		|| $(PIP) --retries 1 --timeout 10 --index-url https://download.pytorch.org/whl/cpu $(CPU_BUILD) 2>/dev/null \
 		|| echo "no PyTorch for this Python here: its tests are skipped"
-	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft
+	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft opacus
 	@touch $@
 
 # After the others, since two of pip at once get in each other's way.
 $(ANALYSIS): $(SOURCES) | $(DEV)
 	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
-	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]'
+	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]' tensorboard mlflow-skinny wandb
 	@touch $@
 
 # pip comes last, so a virtual environment cut short is made again.

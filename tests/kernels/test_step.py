@@ -158,16 +158,21 @@ KINKED = {
 }
 
 
-@pytest.mark.parametrize("winograd", [0, 2, 4])
-@pytest.mark.parametrize("name", [*LINEAR, *KINKED])
+@pytest.mark.parametrize(
+    ("name", "winograd"),
+    [
+        (name, size)
+        for name, texts in (LINEAR | KINKED).items()
+        for size in (0, 2, 4)
+        if not size or "3x3" in str(texts)
+    ],
+)
 def test_one_layer_is_right_to_five_digits(name: str, winograd: int) -> None:
     """The gate that counts: a small error of one layer drowns in a deep chain's.
 
     A layer between two that pass gradients on, 37 samples, inputs that no rounding carries over a kink.
     """
     texts = {**LINEAR, **KINKED}[name]
-    if winograd and not any("3x3" in text for text in texts):
-        pytest.skip("no layer for it")
     shape, classes = (10, 10, 3), 5
     layers = resolve_layers(("conv 6 1x1", *texts, "dense classes"), shape, classes)
     model = build_model(layers, [0.5] * 3, [0.3] * 3, batch=37, winograd=winograd)

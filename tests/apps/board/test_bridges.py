@@ -13,7 +13,14 @@ from test_app import write_run
 from gossip.apps.board.bridges import send
 from gossip.errors import SpecError
 
+pytestmark = pytest.mark.slow
 STEPS = 10
+
+
+@pytest.fixture(autouse=True)
+def no_telemetry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
 
 
 @pytest.fixture
