@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, TypeAlias
 
 import torch
@@ -46,9 +46,11 @@ def that_steps(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-@contextmanager
-def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Iterator[None]:
-    """Have `call` follow each step once, though hooks run twice where a subclass's `step` calls that of its base."""
+def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
+    """Have `call` follow each step once, until the returned stack is closed.
+
+    Hooks run twice where a subclass's `step` calls that of its base.
+    """
     is_due = False
 
     def before(*_: Any) -> None:
@@ -61,11 +63,10 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> Iterator[None
             is_due = False
             call()
 
-    with (  # torch.compile would trace into the hooks, and warn of what it finds
-        that_steps(optimizer).register_step_pre_hook(torch.compiler.disable(before)),
-        that_steps(optimizer).register_step_post_hook(torch.compiler.disable(after)),
-    ):
-        yield
+    hooks, untraced = ExitStack(), torch.compiler.disable  # torch.compile would warn of what it finds in them
+    hooks.enter_context(that_steps(optimizer).register_step_pre_hook(untraced(before)))
+    hooks.enter_context(that_steps(optimizer).register_step_post_hook(untraced(after)))
+    return hooks
 
 
 def holders(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:

@@ -5,7 +5,8 @@ on that, and in evaluation the hint is gone. A renormalised layer gives what the
 exchanges average, while its gradients still pass through the batch's own statistics.
 
 A layer is given a subclass of its class. Unlike a hook, that makes torch.compile compile anew, and stays out of copies.
-It uses the running statistics as of the last step: activation checkpointing repeats `forward`, and needs equal results.
+Until the next step it uses the running statistics that its first `forward` found: activation checkpointing repeats
+that call, and needs equal results.
 """
 
 from __future__ import annotations
@@ -81,11 +82,12 @@ def _is_active(layer: Any) -> bool:
 
 
 def _switch(layer: Any, strength: float) -> Any:
-    own = getattr(type(layer), "_gossip_class", type(layer))
+    own: Any = getattr(type(layer), "_gossip_class", type(layer))
     if strength and (mean := layer.running_mean) is not None:
         layer.__class__ = _renormalised(own)
-        # The strength too is in a tensor: torch.compile would compile anew for each value of a float.
-        layer._gossip_state = torch.stack([mean, layer.running_var, torch.full_like(mean, strength)])
+        # Means and variances, NaN until the next `forward`, and the strength: a float would be compiled for each value.
+        layer._gossip_state = mean.new_full((3, len(mean)), torch.nan, dtype=torch.float32)
+        layer._gossip_state[2] = strength
     elif vars(layer).pop("_gossip_state", None) is not None:
         layer.__class__ = own
     return layer
@@ -149,7 +151,11 @@ def _batch_norm(
     """inputs: [samples, channels, ...]. r and d are as in algorithm 1 of the paper."""
     others, dtype = [0, *range(2, inputs.dim())], layer.running_mean.dtype
     with torch.no_grad():
-        running_mean, running_var, strength = layer._gossip_state.to(inputs.device, torch.float32).unbind()
+        state = layer._gossip_state.to(inputs.device)
+        now = torch.stack([layer.running_mean.float(), layer.running_var.float(), state[2]])
+        kept = torch.where(state.isnan(), now, state)
+        state.copy_(kept)
+        running_mean, running_var, strength = kept.unbind()
         centred = inputs.float() - running_mean.view(-1, *[1] * (inputs.dim() - 2))
         offset = centred.mean(others)
         variance = (centred.square_().mean(others) - offset.square()).clamp(min=0)
