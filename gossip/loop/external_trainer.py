@@ -50,6 +50,8 @@ class ExternalTrainer(LoopTrainer):
 
     def begin(self, ramp_steps: int) -> None:
         self.replica.end_loading(is_whole=True)
+        if ramp_steps and self.sync.is_small and self.model.running_variances:
+            self._keep_statistics(self.replica.x, self.sync.mirror.read())
         self.sync.is_received |= ramp_steps > 0
         super().begin(ramp_steps)
 
@@ -73,7 +75,7 @@ class ExternalTrainer(LoopTrainer):
 
         requests = [FragmentRequest(index) for index in range(self.replica.fragments)]
         peers.download(list(peers.statuses())[:ASKED_MAX], requests, add, lambda: time.monotonic() < deadline)
-        mirror.write(np.divide(total, counts, out=total).ravel())
+        mirror.write(self._keep_statistics(np.divide(total, counts, out=total).ravel(), own))
         with ExitStack() as on_leaving:
             on_leaving.callback(mirror.write, own)
             try:
@@ -101,9 +103,24 @@ class ExternalTrainer(LoopTrainer):
             return self.replica.compare_donors(donors, self._loss_of, lambda: mirror.copy, mirror.synced)
         own = mirror.read()
         try:
-            return self.replica.compare_donors(donors, self._loss_of, lambda: own, np.empty_like(own))
+            return self.replica.compare_donors(
+                donors, lambda x: self._loss_of(self._keep_statistics(x, own)), lambda: own, np.empty_like(own)
+            )
         finally:
             mirror.write(own)
+
+    def _keep_statistics(self, x: Vector, own: Vector) -> Vector:
+        """Where a norm's statistics in x are our own but for a download's 8 bits, put ours there. Returns x.
+
+        A frozen layer would never recover from that rounding, which turns small variances into 0.
+        """
+        for spans in self.model.running_variances:
+            places = np.r_[spans]
+            blocks, block_of = np.unique(places // BLOCK, return_inverse=True)
+            steps = np.abs(x.reshape(-1, BLOCK)[blocks]).max(1) / 127
+            if (np.abs(x[places] - own[places]) <= steps[block_of]).all():
+                x[places] = own[places]
+        return x
 
     def _loss_of(self, x: Vector) -> float:
         if not is_finite(x):

@@ -253,6 +253,20 @@ def test_a_newcomers_loss_leaves_no_trace(tmp_path: Path, kind: Any) -> None:
     assert before["values"]["1.num_batches_tracked"] == after["values"]["1.num_batches_tracked"]
 
 
+@pytest.mark.parametrize("has_loss", [False, True])
+def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool) -> None:
+    first, other, variances = FrozenNorm(), FrozenNorm(), torch.logspace(-3, 2, 8)
+    for each in first, other:
+        each.model[1].running_var.copy_(variances)
+    loss = (lambda: other.loss(X)) if has_loss else None
+    with (
+        join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
+        join(other.model, other.optimizer, swarm.ticket, listen=LISTEN, folder=tmp_path / "b", loss=loss) as joined,
+        joined.mean(),
+    ):
+        assert torch.allclose(other.model[1].running_var, variances, rtol=0.01)
+
+
 def test_what_cannot_join_is_named(tmp_path: Path) -> None:
     first, loop, place = Plain(), Plain(), {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
     with pytest.raises(SpecError, match="steps of a Sequential cannot be counted"):
