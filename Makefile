@@ -71,7 +71,7 @@ clean:
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(RUNTIME): $(SOURCES) | $(BIN)/pip
-	@echo "installing into .venv (about 350 MB, once) ..."
+	@echo "installing into .venv (about 375 MB, once) ..."
 	@$(PIP) $$(grep ^numba requirements.txt)
 	@$(BIN)/python -c "$(KERNELS)" >/dev/null 2>&1 & compiling=$$!; \
 		$(PIP) --editable .; failed=$$?; kill $$compiling 2>/dev/null; exit $$failed
@@ -79,7 +79,7 @@ $(RUNTIME): $(SOURCES) | $(BIN)/pip
 
 # The kernels are compiled while pip installs the tools. If that fails, the tests of the kernels say why.
 $(DEV): $(SOURCES) | $(BIN)/pip
-	@echo "installing with the tools for tests into .venv (about 450 MB, once) ..."
+	@echo "installing with the tools for tests into .venv (about 525 MB, once) ..."
 	@$(PIP) --requirement requirements.txt
 	@$(BIN)/python -m gossip warmup >/dev/null 2>&1 & $(PIP) --editable '.[dev,board]'; failed=$$?; wait; exit $$failed
 	@touch $@ $(RUNTIME)
