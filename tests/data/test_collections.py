@@ -118,6 +118,11 @@ def test_files_are_recognised_by_content_and_look_prints_the_account(
         ("Google Photos/*, Google Photos/Photos from 2025, Google Photos/Archive, Google Photos/Bin", 1, 0),
         ("*/images, */masks", 1, 0),
         ("trash/*", 1, 0),
+        ("train/*, tests/*, evaluation/*", 3, 2),
+        ("entrenamiento/*, prueba/*", 2, 1),
+        ("训练集/*, 测试集/*", 2, 1),
+        ("*, validation, Neuer Ordner (2)", 1, 0),
+        ("train/*, test/*, train/thumbnails, test/thumbnails", 2, 1),
         ("*-samples", 1, 0),
     ],
 )
@@ -139,6 +144,9 @@ def test_folders_that_are_not_classes(tmp_path: Path, folders: str, times: int, 
         "chess set 1, lego set 2",
         "flowers/lotus, flowers/rose, insects/ant, insects/bee",
         "2023/0, 2023/1, 2024/0, 2024/1",
+        "train/test, train/essay, train/quiz, val/test, val/essay, val/quiz",
+        "train/iPhone 12, train/iPhone 13, test/iPhone 12, test/iPhone 13",
+        "train/2019, train/2020, test/2019, test/2020",
     ],
 )
 def test_classes_that_resemble_other_folders(tmp_path: Path, folders: str) -> None:
@@ -150,6 +158,46 @@ def test_doubtful_names_are_pointed_out(tmp_path: Path) -> None:
     assert "1 (iPhone 13)" in open_source(write(tmp_path / "a", filled("*, iPhone 13"))).odd.lines()[0]
     with pytest.raises(DataError, match="louts is only held out, and lotus is only trained on"):
         open_source(write(tmp_path / "b", filled("train/*, test/rose, test/louts")))
+
+
+@pytest.mark.parametrize(
+    ("folders", "label", "said"),
+    [
+        ("*, lotus (1), rose - Copy", "", "not classes: 2 (lotus (1), rose - Copy)"),
+        ("train/*, train/bin, test/*, test/bin", "", "if they are not classes: 1 (bin)"),
+        ("*, chair, Trash", "", "not classes: 1 (Trash)"),
+        ("train/*, toets/*", "", "training data too: toets/lotus, toets/rose"),
+        ("anna/*, ben/*, Trash/rose", "folder:2", "to leave them out: 1 (Trash/rose)"),
+    ],
+)
+def test_doubtful_folders_that_are_read_are_named(tmp_path: Path, folders: str, label: str, said: str) -> None:
+    odd = open_source(write(tmp_path, filled(folders)), label).odd
+    assert said in " ".join([odd.classes_from, *odd.lines()])
+
+
+def named(*beginnings: str) -> dict[str, bytes]:
+    return {f"{each}{number}.png": photo(f"{each}{number}") for each in beginnings for number in range(EACH)}
+
+
+@pytest.mark.parametrize("beginnings", [("train_", "test_"), ("train/a", "val/b"), ("GOPR", "DJI_")])
+def test_file_names_of_splits_and_cameras_are_not_classes(tmp_path: Path, beginnings: tuple[str, str]) -> None:
+    with pytest.raises(DataError, match="without a class"):
+        open_source(write(tmp_path, named(*beginnings)))
+
+
+def test_file_names_that_contradict_the_folders(tmp_path: Path) -> None:
+    root = write(tmp_path / "people", named("anna/lotus_", "anna/rose_", "ben/lotus_", "ben/rose_"))
+    assert open_source(root).odd.classes_from.endswith("(lotus, rose): --label filename")
+    assert "--label" not in open_source(write(tmp_path / "same", named("lotus/lotus_", "rose/rose_"))).odd.classes_from
+    years = named("train/2023/lotus_", "train/2024/rose_", "test/2023/rose_", "test/2024/lotus_")
+    assert classes(write(tmp_path / "years", years)).keys() == BOTH.keys()
+
+
+def test_masks_and_the_output_of_runs_are_not_samples(tmp_path: Path) -> None:
+    masks = {name: photo(name) for name in ("lotus/IMG_0_mask.png", "lotus/IMG_0_mask_1.png", "rose/with_mask.png")}
+    before = stamp(write(tmp_path, filled("*") | masks))
+    assert stamp(write(tmp_path, {"runs/a/run.json": b"{}", "runs/a/mistakes.png": photo("")})) == before
+    assert classes(tmp_path) == {"lotus": EACH, "rose": EACH + 1}
 
 
 def test_two_possible_levels_are_settled_by_the_option_or_by_the_swarm(tmp_path: Path) -> None:
@@ -220,6 +268,7 @@ def test_identical_files(tmp_path: Path) -> None:
     files = filled("*")
     albums = {f"{album}/{n}.png": each for album in ("Garden", "Prints") for n, each in enumerate(files.values())}
     assert classes(write(tmp_path / "albums", files | albums)) == BOTH
+    assert classes(write(tmp_path / "best", files | {"best/1.png": files["lotus/IMG_0.png"]})) == BOTH
     twice = {name.replace("lotus", "lotus copy"): content for name, content in files.items()}
     assert classes(write(tmp_path / "twice", files | twice)) == BOTH
     some = {"rose/misfiled.png": files["lotus/IMG_0.png"], "rose/IMG_1 (1).png": files["rose/IMG_1.png"]}
@@ -243,6 +292,16 @@ def test_a_copy_that_was_saved_again_does_not_test_the_model(tmp_path: Path) -> 
     assert [[*BOTH][label] for label in dataset.test_labels] == [name.split("/")[0] for name in dataset.test_names]
     assert reasons(account_in(out)) and not [*damaged_chunks(out)]
     assert source.odd.counts()["pictures that look the same and have different classes"] == 1
+
+
+def test_a_few_drawings_among_photos_are_not_copies_of_each_other(tmp_path: Path) -> None:
+    files = {f"photo/{number}.png": photo(f"{number}", 48) for number in range(12)}
+    for number in range(EACH):
+        drawing = Image.new("L", (48, 48), 255)
+        drawing.paste(0, (8, 6 + 6 * number, 40, 7 + 6 * number))
+        drawing.save(stream := io.BytesIO(), "PNG")
+        files[f"drawing/{number}.png"] = stream.getvalue()
+    assert not reasons(account_of(write(tmp_path / "in", files)))
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.sources.picture_files import READABLE
-from gossip.data.sources.source import HELD_OUT_FROM, Item, Oddities
+from gossip.data.sources.source import HELD_OUT_FROM, Item, Oddities, Reader
 from gossip.errors import DataError
 
 COMPARED_MOST = 10_000  # samples that are all compared with each other; among more, only equal ones are found
@@ -26,6 +26,8 @@ NEIGHBOUR = 6  # so up to this many versions of one picture are found
 # of a fixed camera are all alike. Among 3,060 photos of Caltech-101, 6 found all of 60 recompressed copies,
 # and 8 found 58.
 NEARER = {"uint8": 6, "float32": 3}
+# At this size, 918 resized and recompressed photos of Caltech-101 all had a correlation above 0.98 with their original.
+CONFIRMED_SHAPE, CORRELATION_LEAST = (24, 24, 1), 0.95
 
 
 def without_copies(
@@ -73,7 +75,8 @@ def _identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> list[li
 def _album(pictures: Sequence[set[str]]) -> str:
     """A label such as "All", "Best of" or "cat copy"; "" if there is none. pictures: the labels of each.
 
-    Most of its pictures are in two other classes or in its namesake, or it has most of the pictures of two others.
+    Most of its pictures are in two other classes or in its namesake, or all are in a larger one. Or it has most of the
+    pictures of two others.
     """
     sizes = Counter(label for labels in pictures for label in labels)
     shared: dict[str, Counter[str]] = {}
@@ -83,13 +86,14 @@ def _album(pictures: Sequence[set[str]]) -> str:
     for label in sorted(shared, key=lambda label: (-len(shared[label]), -sizes[label], label)):
         others = shared[label]
         is_selection = 2 * others.total() > sizes[label] and (len(others) > 1 or min(others) in label)
-        if is_selection or sum(2 * count > sizes[other] for other, count in others.items()) > 1:
+        is_subset = any(count == sizes[label] < sizes[other] for other, count in others.items())
+        if is_selection or is_subset or sum(2 * count > sizes[other] for other, count in others.items()) > 1:
             return label
     return ""
 
 
 class Lookalikes:
-    """Collects prepared samples, and finds those that show the same picture. is_exact: only equal ones count."""
+    """Collects prepared samples, and finds those that may show the same picture. is_exact: only equal ones count."""
 
     def __init__(self, *, is_exact: bool) -> None:
         self._is_exact, self._nearer = is_exact, 0
@@ -111,7 +115,7 @@ class Lookalikes:
         self._sketches.append(values.reshape(len(samples), -1))
 
     def pairs(self) -> list[tuple[int, int]]:
-        """(an earlier sample, a later one that shows the same), numbered in the order in which they were added."""
+        """(an earlier sample, a later one that is near it), numbered in the order in which they were added."""
         first: dict[int, int] = {}
         found = {(first.setdefault(digest, number), number) for number, digest in enumerate(self._digests)}
         if self._sketches and len(self._digests) > NEIGHBOUR:
@@ -123,6 +127,20 @@ class Lookalikes:
                 usual = np.partition(distances, NEIGHBOUR)[:, [NEIGHBOUR]]
                 found |= {(b, begin + a) for a, b in np.argwhere(distances * self._nearer**2 < usual).tolist()}
         return sorted((a, b) for a, b in found if a < b)
+
+
+def look_the_same(pictures: Reader, pair: tuple[int, int]) -> bool:
+    """Whether the pixels of two items agree, perhaps mirrored.
+
+    `Lookalikes` also pairs different pictures that are unlike all others: a small class, or drawings among photos.
+    """
+    try:
+        both = [pictures.pixels(number, CONFIRMED_SHAPE, "crop") for number in pair]
+    except DataError:  # one has gone since it was prepared
+        return True
+    a, b = (pixels - pixels.mean() for pixels in both)
+    product = max((a * b).sum(), (a * b[:, ::-1]).sum())
+    return bool(product >= CORRELATION_LEAST * np.linalg.norm(a) * np.linalg.norm(b))
 
 
 def _blocks(side: int) -> NDArray[np.float64]:

@@ -16,6 +16,7 @@ from gossip.data.sources.parts import (
     MONTH_OR_DAY,
     are_repeated,
     doubtful_among,
+    in_both_splits,
     is_anonymous,
     is_bin,
     part_of,
@@ -47,6 +48,7 @@ class Folders:
         self._held_out: dict[str, bool] = {}
         self._passed: dict[str, None] = {}
         self._dropped: set[str] = set()
+        self._in_both = in_both_splits(self._sizes)
         self._drop_bins()
         while self._pass_parts() or self._pass_containers():
             pass
@@ -56,12 +58,16 @@ class Folders:
         """What a picture's folders say of that."""
         return self._held_out.get(self._folder_of[name])
 
-    def label(self, odd: Oddities) -> list[Item]:
-        """An item for each picture in a class's folder. Raises DataError where the user must choose the level."""
+    def label(self, odd: Oddities, *, is_only_way: bool = False) -> list[Item]:
+        """An item for each picture in a class's folder. Raises DataError where the user must choose the level.
+
+        is_only_way: nothing else gives labels, so dates and devices are classes if both splits have them.
+        """
         inside, why = self._inside(), "which hold the pictures"
         if not inside:
             return []
-        if not any(map(self._is_known, inside)) and self._are_anonymous(0):
+        are_meant = any(map(self._is_known, inside)) or (is_only_way and inside.keys() <= self._in_both)
+        if not are_meant and self._are_anonymous(0):
             raise DataError(
                 f"the folders {some([*inside])} look like dates, devices or single items, not classes; sort the "
                 f"pictures into a folder per class, or add a table of labels; if they are classes: {self._option(0)}"
@@ -82,8 +88,14 @@ class Folders:
         levels = " or ".join(map(str, sorted({steps[0][0] for steps in self._steps.values() if steps})))
         passed = f"; not classes: {some([*self._passed])}" * bool(self._passed)
         odd.classes_from = f"the folders at level {levels} ({some([*inside])}), {why}{passed}"
-        doubtful = (name for name in doubtful_among(inside) if not self._is_known(name))
-        odd.add("classes named like a date, a device or a bin; move them away if they are not classes", *doubtful)
+        if False in self._held_out.values():
+            unsplit = [folder for folder in labels if folder not in self._held_out]
+            odd.classes_from += f"; taken for training data too: {some(unsplit)}" * bool(unsplit)
+        doubtful = [name for name in doubtful_among(inside) if not self._is_known(name)]
+        doubtful = [] if {*doubtful} == self._in_both else doubtful
+        odd.add(
+            "classes named like a date, a device, a copy or a bin; move them away if they are not classes", *doubtful
+        )
         odd.leave_out(
             f"pictures in bins and other folders that are not classes; {self._option(0)} reads them",
             *(name for name, folder in self._folder_of.items() if folder in self._dropped),
@@ -104,6 +116,9 @@ class Folders:
             raise DataError(
                 f"--label {option}: no picture lies so deep; they are in {some([*self._sizes]) or 'no folder'}"
             )
+        classes = {label for folder, label in labels.items() if folder not in self._dropped}
+        bins = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
+        odd.add("bins and the like, read because of --label; move them away to leave them out", *bins)
         odd.classes_from = f"the folders that --label {option} names ({some([*labels.values()])})"
         return self._items(labels, odd)
 
@@ -146,7 +161,7 @@ class Folders:
 
     def _drop_bins(self) -> None:
         every = {name for steps in self._steps.values() for _, name in steps}
-        bins = {name for name in every if is_bin(name, every) and not self._is_known(name)}
+        bins = {name for name in every - self._in_both if is_bin(name, every) and not self._is_known(name)}
         self._drop(lambda steps: any(name in bins for _, name in steps))
 
     def _drop(self, is_no_class: Callable[[list[Step]], bool]) -> bool:
@@ -179,7 +194,7 @@ class Folders:
         """Remove outermost folders that hold classes or unsorted pictures. Returns whether there were any."""
         inside = self._inside()
         others = {name: inner for name, inner in inside.items() if not self._is_known(name)}
-        unsorted = unsorted_among(inside) & others.keys()
+        unsorted = (unsorted_among(inside) & others.keys()) - self._in_both
         vague = {name for name in others if is_anonymous(name) or split_named(name) is not None}
         flat = {steps[0][1].casefold() for steps in self._steps.values() if len(steps) == 1}
         deeper = [(steps[0][1], name) for steps in self._steps.values() for _, name in steps[1:]]

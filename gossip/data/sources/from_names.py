@@ -13,8 +13,8 @@ from gossip.data.sources.source import Item, Oddities
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
 FROM_DEVICES = re.compile(  # how cameras, scanners and programs begin a name that says nothing
-    r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto)"
-    r"(?![^\W\d_])",
+    r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
+    r"|gopr|dji|cimg|imgp|imag|mvimg|vlcsnap)(?![^\W\d_])",
     re.IGNORECASE,
 )
 
@@ -43,7 +43,9 @@ def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = 
     are_all = all(label or part_of(name.rpartition("/")[0]) for name, label in labels.items())
     is_plausible = are_all and len(classes) * 2 <= len(items) and not any(map(FROM_DEVICES.match, classes))
     have_dots = are_all and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
-    return items if is_wanted or is_plausible or have_dots else []
+    trained, tested = ({item.label for item in items if part_of(item.name) is part} for part in (False, True))
+    are_splits = len(trained) == len(tested) == 1 and trained != tested and len(classes) == 2  # train_1 and test_1
+    return items if is_wanted or ((is_plausible or have_dots) and not are_splits) else []
 
 
 def _before_dot(stem: str) -> str:

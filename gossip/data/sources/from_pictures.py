@@ -13,6 +13,7 @@ from gossip.data.sources.copies import without_copies
 from gossip.data.sources.from_folders import LEVELS, Folders
 from gossip.data.sources.from_names import label_as_teachable, label_by_own_name
 from gossip.data.sources.from_table import label_by_tables, tidy
+from gossip.data.sources.parts import are_repeated
 from gossip.data.sources.picture_files import MISSED
 from gossip.data.sources.recognising import tables_by_content
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
@@ -25,6 +26,7 @@ from gossip.util.text import parse_json
 HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # beside the pictures, as its ImageFolder has it
 LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset has it
 BOX = re.compile(r"\d+( [\d.]+){4}")  # in such a file of YOLO
+MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
 TABLES_MOST = 50  # that are opened, in a folder
 FILE_NAME = "filename"  # a value of --label
 LOOSE = "pictures that lie in no class's folder"
@@ -96,10 +98,12 @@ def _ways(tree: Tree, label: str, known: Sequence[str]) -> Iterator[Way]:
         return
     yield by_tables([name for name in tree.names if name.rpartition("/")[2].lower() in HUGGING_FACE_TABLES])
     yield partial(_label_by_neighbour, tree, label), UNLABELLED
+    tables = _tables(tree.names, pictures)
     if not label:
         yield by_name(label_as_teachable, is_packed="manifest.json" in tree.sizes)
-        yield Folders(paths, known).label, LOOSE
-    yield by_tables(_tables(tree.names, pictures))
+        is_only_way = not tables and not label_by_own_name(pictures, Oddities())
+        yield partial(Folders(paths, known).label, is_only_way=is_only_way), LOOSE
+    yield by_tables(tables)
     if not label:
         yield by_name(label_by_own_name)
         if isinstance(tree, JoinedTree):
@@ -124,6 +128,8 @@ def source_of(
         odd.add("folders without a picture that can be read, so not classes", *_empty_folders(tree, odd))
         if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:
             odd.classes_from += f"; for those in {some(tables)}: --label COLUMN"
+        items = _without_masks(items, odd)
+        odd.classes_from += _hint_at_names(items)
     else:
         items = _with_splits(items, odd)
     if not known:
@@ -142,6 +148,23 @@ def source_of(
     odd.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
     names = [item.name for item in kept]
     return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd)
+
+
+def _without_masks(items: list[Item], odd: Oddities) -> list[Item]:
+    """Leave out 7_mask.png where 7.jpg is beside it."""
+    stems = {item.name.rpartition(".")[0] for item in items}
+    masks = {item.name for item in items if (found := MASK.fullmatch(item.name)) and found[1] in stems}
+    odd.leave_out("masks and thumbnails of other pictures", *sorted(masks))
+    return [item for item in items if item.name not in masks]
+
+
+def _hint_at_names(items: list[Item]) -> str:
+    """Words for the account where the files' names give other classes than their folders, as in anna/cat_1.jpg."""
+    folders, inside = {item.name: item.label for item in items}, dict[str, set[str]]()
+    for item in (named := label_by_own_name([*folders], Oddities())):
+        inside.setdefault(folders[item.name], set()).add(item.label)
+    hint = f"; for those in the files' names ({some([item.label for item in named])}): --label {FILE_NAME}"
+    return hint if are_repeated(inside.values()) and min(map(len, inside.values())) > 1 else ""
 
 
 def _refuse_typing_errors(items: list[Item], path: Path) -> None:

@@ -17,6 +17,13 @@ PARTS: dict[str, bool | None] = {
     **dict.fromkeys(("test", "testing", "val", "valid", "validation", "eval", "dev", "holdout"), True),
     **dict.fromkeys(("unlabelled", "unlabeled", "unsup", "pred", "predict"), None),
 }
+# These count only as a folder's whole name: car_evaluation.csv is not a part.
+SPLITS = {
+    **PARTS,
+    **dict.fromkeys(("trainingsdaten", "entrenamiento", "entraînement", "treino", "treinamento", "训练集"), False),
+    **dict.fromkeys(("tests", "evaluation", "heldout", "testdaten", "prueba", "teste", "测试集"), True),
+    **dict.fromkeys(("validierung", "validación", "validacion", "validação", "validacao", "验证集"), True),
+}
 # Words that add nothing to one of them.
 EMPTY_WORDS = {
     *("set", "data", "dataset", "split", "sample", "samples", "file", "files", "x", "y", "image", "images", "img"),
@@ -31,7 +38,7 @@ UNSORTED = re.compile(
     rf"(([a-z]+ )?(ph|f)otos? \w+ |(\d\d? )?({MONTH}) (\d\d? )?|(\d\d? ){{2}})?{YEAR}( ?\d\d?){{0,2}}( ({MONTH}))?"
     r"|dcim|1\d\d (apple|andro|canon|nikon|gopro|media|msdcf|olymp|fuji|pana)|camera (roll|uploads?)|whatsapp images"
     r"|all (photos|pictures|images)|recents|favou?rites|downloads|(new|untitled) folder( \d+)?|unsorted|to ?sort"
-    r"|unlabell?ed|inbox|test"
+    r"|unlabell?ed|inbox|test|validation|(neuer ordner|nouveau dossier|nueva carpeta|新建文件夹|новая папка)( \d+)?"
 )
 # Classes beside other classes, as phone beside cup, but not if all folders are called so.
 ANONYMOUS = re.compile(
@@ -45,6 +52,7 @@ ANONYMOUS = re.compile(
 MONTH_OR_DAY = re.compile(rf"(.*/)?{YEAR}/(0[1-9]|1[0-2])(/[0-3]\d)?")  # a whole path: 2024/05/17
 IDENTIFIER = re.compile(r"[0-9a-f-]{20,}")  # a UUID or a checksum
 BINS = re.compile(r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache")
+COPIED = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)  # as file managers do
 TRASH = {"trash", "bin", "papierkorb", "corbeille", "papelera", "cestino", "prullenbak"}
 WASTE = re.compile(
     r"recycl|compost|cardboard|plastic|paper|glass|metal|organic|clean|waste|bottle|chair|(no|not|non) ?trash"
@@ -101,7 +109,15 @@ def are_numbered(names: Collection[str]) -> bool:
 def split_named(name: str) -> bool | None:
     """Whether a folder is held out, if its name says that and nothing else; otherwise None."""
     words = [word for word in _words(name) if word not in EMPTY_WORDS]
-    return PARTS.get(words[0]) if len(words) == 1 else None
+    return SPLITS.get(words[0]) if len(words) == 1 else None
+
+
+def in_both_splits(folders: Collection[str]) -> set[str]:
+    """The names that these paths have directly below both train and test, which is how people lay out classes."""
+    ends = [folder.split("/")[-2:] for folder in folders if "/" in folder]
+    trained, tested = ({name for outer, name in ends if split_named(outer) is part} for part in (False, True))
+    both = {name for name in trained & tested if not BINS.fullmatch(_spaced(name))}
+    return both if len(both) > 1 and "images" not in map(_spaced, both) else set()
 
 
 def is_anonymous(name: str) -> bool:
@@ -130,9 +146,12 @@ def is_bin(name: str, folders: Collection[str]) -> bool:
 
 
 def doubtful_among(classes: Collection[str]) -> list[str]:
-    """The classes that may be a mistake: "iPhone 13" or "images", but not "phone" or "May"."""
+    """The classes that may be a mistake: "iPhone 13", "images" or "cat (1)" beside "cat", but not "phone" or "May"."""
     plain = {name for name in classes if name.isalnum() and name.casefold() not in ("images", "photos", "pictures")}
     found = {name for name in classes if is_bin(name, classes) or (is_anonymous(name) and name not in plain)}
+    found |= {name for name in classes if (copy := COPIED.fullmatch(name)) and copy[1] in classes}
+    if sum(bool(WASTE.match(_spaced(name))) for name in classes) < min(2, len(classes) - 1):
+        found |= {name for name in classes if _spaced(name) in TRASH}
     return sorted(found | unsorted_among(classes) - {"test"})
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,7 @@ from gossip.data.previews import SHAPE as PREVIEW_SHAPE
 from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.account import ACCOUNT, UNREADABLE
-from gossip.data.sources.copies import COMPARED_MOST, Lookalikes
+from gossip.data.sources.copies import COMPARED_MOST, Lookalikes, look_the_same
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.picture_files import by_signature
 from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source
@@ -159,7 +160,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
                     read[part] += [item for at, item in enumerate(picked) if at not in unreadable]
                     done += len(picked)
                     report(done, planned.samples)
-                leaked = _leaked(planned.source, read, found.lookalikes.pairs())
+                leaked = _leaked(planned.source, read, found.lookalikes.pairs(), pool)
                 chunks = _without(leaked, chunks, folder, planned, found) if leaked else chunks
                 held_out = [item for at, item in enumerate(read["test"]) if at not in leaked]
                 if photos := planned.source.photos:
@@ -348,15 +349,22 @@ def _note_unreadable(source: Source, number: int, error: str) -> None:
     source.odd.leave_out(reason or UNREADABLE, source.items[number].name if reason else error)
 
 
-def _leaked(source: Source, read: Mapping[Part, list[int]], pairs: list[tuple[int, int]]) -> set[int]:
+def _leaked(
+    source: Source, read: Mapping[Part, list[int]], pairs: list[tuple[int, int]], pool: ThreadPoolExecutor
+) -> set[int]:
     """The places of the held-out samples to leave out, since the model trains on the same picture.
 
     read: the items in the chunks. pairs: of `Lookalikes`. Arrays keep a test part that they come with.
     """
-    items, trained = [source.items[number] for part in PARTS for number in read[part]], len(read["train"])
+    numbers, trained = [number for part in PARTS for number in read[part]], len(read["train"])
+    items = [source.items[number] for number in numbers]
+    pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
+    if source.odd.found:
+        confirm = partial(look_the_same, (source.photos or source).reader)
+        pairs = [*compress(pairs, pool.map(confirm, [(numbers[a], numbers[b]) for a, b in pairs]))]
     disputed = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
     source.odd.add("pictures that look the same and have different classes", *disputed)
-    places = sorted({b for a, b in pairs if a < trained <= b and items[a].label == items[b].label})
+    places = sorted({b for a, b in pairs if items[a].label == items[b].label})
     names = [items[at].name for at in places]
     if len(places) == len(read["test"]) or (not source.odd.found and items[-1].is_held_out):
         source.odd.add("images that are both trained on and held out, which inflates the accuracy", *names)

@@ -177,7 +177,7 @@ class FolderTree(Tree):
                 path, size, is_folder = posixpath.join(inside, entry.name), None, False
                 with contextlib.suppress(OSError):
                     size, is_folder = entry.stat().st_size if entry.is_file() else None, entry.is_dir()
-                if is_folder and is_hidden(entry.name):
+                if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
                     waiting.insert(len(waiting) * entry.is_symlink(), path)
@@ -308,6 +308,11 @@ def _with_stem(name: str, stem: str) -> PurePosixPath:
 
 
 # -- Names and limits --------------------------------------------------------------------------------------------
+
+
+def _holds_runs(folder: Path) -> bool:
+    """Whether gossip has written this folder, because it was started among the pictures."""
+    return folder.name == "runs" and any(folder.glob("*/run.json"))
 
 
 def _composed(name: str) -> str:
