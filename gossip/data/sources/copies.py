@@ -27,7 +27,7 @@ NEIGHBOUR = 6  # so up to this many versions of one picture are found
 # and 8 found 58.
 NEARER = {"uint8": 6, "float32": 3}
 # At this size, 918 resized and recompressed photos of Caltech-101 all had a correlation above 0.98 with their original.
-CONFIRMED_SHAPE, CORRELATION_LEAST = (24, 24, 1), 0.95
+CONFIRMED_SHAPE, CORRELATION_LEAST = (24, 24, 1), 0.98
 
 
 def without_copies(
