@@ -122,6 +122,15 @@ def picture_shape(content: bytes, name: str) -> Shape:
         raise DataError(f"{name}: not a readable picture") from error
 
 
+def has_more_frames(content: bytes) -> bool:
+    """Whether a file has several pages or frames, of which `read_image` reads the first."""
+    try:
+        with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
+            return bool(getattr(file, "is_animated", False))
+    except (*DAMAGE, Image.DecompressionBombError):
+        return False
+
+
 def resize_pixels(pixels: NDArray[np.uint8], shape: Shape, fit: Fit) -> NDArray[np.uint8]:
     """An image in another size and other channels (1 or 3), as `read_image` makes it; itself where it has them."""
     if pixels.shape == shape:

@@ -36,8 +36,7 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
         return options
     before = past.run.notes().get("own", {})
     options = replace(options, classes=given.classes or tuple(before.get("classes", ())))
-    named = ["--classes", ",".join(options.classes)] * bool(options.classes)
-    anew = given.anew or shlex.join(["gossip", "node", options.brought or "DATA", *named, "--fresh"])
+    anew = _command_for_new_run(given, options, past)
     own = given.own or (Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say))
     if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
         own = replace(own, anew=anew, known={**{name: name for name in recipe.classes}, **own.known})
@@ -78,6 +77,18 @@ def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: C
     if options.listen and port not in before:
         raise NetworkError(f"--listen {options.listen}: port {port} cannot be used; free it, or choose another")
     say(f"port {port} cannot be used, so this node listens at {now}; once it is free, restart with --listen {wanted}")
+
+
+def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -> str:
+    """With the --classes and --time of the first start, where they were not typed again."""
+    command = given.anew or shlex.join(["gossip", "node", options.brought or "DATA", "--fresh"])
+    if not command.endswith(" --fresh") or " --join " in command:
+        return command
+    train = past.experiment.train
+    time = given.time or ("" if train.early_stop_after else train.time)
+    kept = {"--classes": ",".join(options.classes), "--time": time}
+    words = [word for name, value in kept.items() if value and f" {name}" not in command for word in (name, value)]
+    return command.removesuffix("--fresh") + shlex.join([*words, "--fresh"])
 
 
 def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[str], object]) -> Own | None:

@@ -281,6 +281,14 @@ def test_a_restarted_member_reads_its_data_again(edit: str, names_data: bool) ->
         assert now.counts == start(f"node {data} --fresh").counts != before.counts and "not learnt" not in now.said
 
 
+def test_the_command_for_a_new_run_keeps_what_was_not_typed_again() -> None:
+    start("node garden --classes blue --time 70s")
+    with pytest.raises(GossipError, match="--classes blue --fresh"):
+        start("node garden --time 1h")
+    with pytest.raises(GossipError, match="--time 70s --fresh"):
+        start("node garden --classes blue,pink")
+
+
 def test_a_joiner_s_answers_hold_for_new_photos() -> None:
     start(f"{JOINER} --as grey=blue")
     draw(Path("yard"), {"grey": 8}, seed=4)

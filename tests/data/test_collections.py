@@ -21,7 +21,7 @@ from gossip.data.chunks import damaged_chunks
 from gossip.data.sources.account import HIDDEN, NO_PICTURES, Account, account_in
 from gossip.data.sources.opening import is_own_data, open_source, stamp
 from gossip.data.sources.picture_files import CLOSED, OTHER_FORMATS, PLACEHOLDERS, RAW, VIDEOS
-from gossip.data.sources.preparing import DEFAULTS, plan, prepare
+from gossip.data.sources.preparing import BURSTS, DEFAULTS, plan, prepare
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
 
@@ -292,6 +292,26 @@ def test_a_copy_that_was_saved_again_does_not_test_the_model(tmp_path: Path) -> 
     assert [[*BOTH][label] for label in dataset.test_labels] == [name.split("/")[0] for name in dataset.test_names]
     assert reasons(account_in(out)) and not [*damaged_chunks(out)]
     assert source.odd.counts()["pictures that look the same and have different classes"] == 1
+
+
+@pytest.mark.parametrize("frames", [1, 20])
+def test_frames_of_a_webcam_on_both_sides_are_reported(tmp_path: Path, frames: int) -> None:
+    files, rng = {}, np.random.default_rng(1)
+    for name, number in ((name, number) for name in BOTH for number in range(40)):
+        scene = np.array(Image.open(io.BytesIO(photo(f"{name}{number // frames}", 48))))
+        Image.fromarray(scene ^ rng.integers(0, 4, scene.shape, np.uint8)).save(stream := io.BytesIO(), "PNG")
+        files[f"{name}/{number:02}.png"] = stream.getvalue()
+    source = open_source(write(tmp_path / "in", files))
+    prepare(plan(source, DEFAULTS), tmp_path / "out", "test")
+    assert (BURSTS in source.odd.counts()) == (frames > 1)
+
+
+def test_further_pages_are_reported(tmp_path: Path) -> None:
+    first, second = (Image.open(io.BytesIO(photo(seed))) for seed in "ab")
+    first.save(stream := io.BytesIO(), "TIFF", save_all=True, append_images=[second])
+    files = filled("*") | {"rose/scan.tif": stream.getvalue(), "rose/one.tif": photo("c", kind="TIFF")}
+    (line,) = open_source(write(tmp_path, files)).odd.lines()
+    assert "several pages" in line and line.endswith("1 (rose/scan.tif)")
 
 
 def test_a_few_drawings_among_photos_are_not_copies_of_each_other(tmp_path: Path) -> None:

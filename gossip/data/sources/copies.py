@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -20,6 +21,7 @@ from gossip.errors import DataError
 
 COMPARED_MOST = 10_000  # samples that are all compared with each other; among more, only equal ones are found
 SKETCH_SIDE = 8  # blocks, to which an image is reduced for that
+BURST_SAMPLES = 16
 AT_ONCE = 256  # rows of the matrix of distances
 NEIGHBOUR = 6  # so up to this many versions of one picture are found
 # A copy is this many times as near as the NEIGHBOUR-th nearest sample. The distance is relative, because the pictures
@@ -141,6 +143,21 @@ def look_the_same(pictures: Reader, pair: tuple[int, int]) -> bool:
     a, b = (pixels - pixels.mean() for pixels in both)
     product = max((a * b).sum(), (a * b[:, ::-1]).sum())
     return bool(product >= CORRELATION_LEAST * np.linalg.norm(a) * np.linalg.norm(b))
+
+
+def in_bursts(items: Sequence[Item], pictures: Reader, trained: Sequence[int], held_out: Sequence[int]) -> list[str]:
+    """Of a few held-out pictures, those that look the same as the training picture before them; [] unless most do.
+
+    Frames of a video or a webcam are too many for `Lookalikes`, and too few would be left without them.
+    """
+
+    def place(number: int) -> tuple[str, str]:
+        return items[number].label, items[number].name
+
+    ordered, tried = sorted(trained, key=place), held_out[:BURST_SAMPLES]
+    pairs = [(number, ordered[max(0, bisect(ordered, place(number), key=place) - 1)]) for number in tried if ordered]
+    found = [items[a].name for a, b in pairs if items[a].label == items[b].label and look_the_same(pictures, (a, b))]
+    return found if 2 * len(found) > len(tried) else []
 
 
 def _blocks(side: int) -> NDArray[np.float64]:

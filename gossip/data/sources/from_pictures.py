@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path, PurePosixPath
 
 from gossip.data.class_names import in_one_spelling, meant, same_class
+from gossip.data.images import has_more_frames
 from gossip.data.sources.account import some
 from gossip.data.sources.copies import without_copies
 from gossip.data.sources.from_folders import LEVELS, Folders
@@ -28,6 +30,7 @@ LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset ha
 BOX = re.compile(r"\d+( [\d.]+){4}")  # in such a file of YOLO
 MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
 TABLES_MOST = 50  # that are opened, in a folder
+WITH_FRAMES, OPENED_MOST = (".tif", ".tiff", ".gif", ".webp"), 200  # so many of these are checked for further frames
 FILE_NAME = "filename"  # a value of --label
 LOOSE = "pictures that lie in no class's folder"
 UNNAMED = "pictures that no table names"
@@ -147,6 +150,10 @@ def source_of(
         )
     odd.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
     names = [item.name for item in kept]
+    for name in [name for name in names if name.lower().endswith(WITH_FRAMES)][:OPENED_MOST]:
+        with contextlib.suppress(DataError):  # named when it is decoded
+            if has_more_frames(tree.read(name)):
+                odd.add("files with several pages or frames, of which only the first is read", name)
     return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd)
 
 

@@ -42,7 +42,7 @@ from gossip.data.previews import SHAPE as PREVIEW_SHAPE
 from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.account import ACCOUNT, UNREADABLE
-from gossip.data.sources.copies import COMPARED_MOST, Lookalikes, look_the_same
+from gossip.data.sources.copies import COMPARED_MOST, Lookalikes, in_bursts, look_the_same
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.picture_files import by_signature
 from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source
@@ -60,6 +60,10 @@ HELD_OUT, HELD_OUT_OF_MANY, HELD_OUT_MAX = 0.2, 0.1, 10_000
 PHOTO_SIDE_LEAST = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
 AHEAD = 2  # lots that are decoded while one is written
 TIMED = 8  # items decoded before the work, to say how long it will take
+BURSTS = (
+    "most held-out pictures nearly repeat a training picture, as in a video, so the accuracy is too high; for a fair "
+    "one, put separate recordings into folders train and test. Examples"
+)
 
 Report = Callable[[int, int], None]
 """Called with the items done and all items."""
@@ -168,7 +172,9 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
-        manifest = found.manifest(chunks)
+        manifest, source = found.manifest(chunks), planned.source
+        if found.are_photos and not source.items[held_out[0]].is_held_out:
+            odd.add(BURSTS, *in_bursts(source.items, (source.photos or source).reader, read["train"], held_out))
         if odd.found:
             trained = {planned.source.items[number].label for number in read["train"]}
             untrained = (name for name in planned.source.classes if name not in trained)
@@ -417,8 +423,8 @@ class _Statistics:
         self._sums, self._squares, self._pixels = [0] * channels, [0] * channels, 0
         self._counts = {part: np.zeros(len(planned.classes), np.int64) for part in PARTS}
         source = planned.source
-        are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
-        self.lookalikes = Lookalikes(is_exact=not are_photos or planned.samples > COMPARED_MOST)
+        self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
+        self.lookalikes = Lookalikes(is_exact=not self.are_photos or planned.samples > COMPARED_MOST)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
         images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
