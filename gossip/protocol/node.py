@@ -212,6 +212,8 @@ class Node:
             return [ev.Send(event.peer, ban), ShutOut(event.peer)]
         self.greetings.on_link_up(event.peer, event.greeting)
         self.progress.early.on_link_up(event)
+        if self.settings.has_own_optimizer:  # a newcomer's schedule reads the progress before its first step
+            self.progress.advance(now, at_once=True)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
             effects += self.donor.point_elsewhere(event.peer)

@@ -180,6 +180,7 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
     first = LoopMember(model(weights), options(tmp_path / "a"), 1_000, "numbers")
     while first.progress < 0.05:
         step(first, weights, 0.0)
+    first._node.wait_until_counted(30.0)  # others hear only of steps that the trainer has reported
     for number in range(3):
         with LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers") as other:
             assert other.progress >= 0.04 and other.members == 2
