@@ -14,6 +14,7 @@ from gossip.protocol.being_alone import BeingAlone
 from gossip.protocol.connections.links import Links
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
+from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
@@ -76,6 +77,7 @@ class Lifecycle:
         self._has_told_cooldown = False
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
+        self._is_spent = False
         self._ramp_steps = 0
         self._has_old_ticket = False  # a member has refused us for it
 
@@ -244,15 +246,27 @@ class Lifecycle:
         members had a quarter too many steps where the second one came in its last seconds. Our own trainer goes on: one
         that paused then came too late for the final averaging.
         """
-        if self.alone.have_others_ended:
+        if self.alone.have_others_ended or self._are_all_spent():
             self._progress.follow_others(now)
             return self._settle(now)
         if self.alone.must_wait:
             return self._wait_alone(now) if self.phase == Phase.TRAINING else []
-        has_to_wait = self._commands.is_paused or self._waits_for_others
+        has_to_wait = self._commands.is_paused or self._waits_for_others or self._is_spent
         if has_to_wait or (self._settings.has_own_optimizer and self._progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
+
+    def set_spent(self, is_spent: bool) -> None:
+        """A member that may make no more steps pauses at its next tick, and only answers exchanges."""
+        self._is_spent = is_spent
+        self._membership.set_status(is_spent=is_spent)
+
+    def _are_all_spent(self) -> bool:
+        """Are there others, and will none of us make another step? Then the run would never reach its length."""
+        if not self._is_spent or self._membership.cut_off_from:
+            return False
+        others = [member.status.is_spent or has_ended(member) for member in self._membership.alive()]
+        return bool(others) and all(others)
 
     def _wait_alone(self, now: float) -> list[ev.Effect]:
         self._waits_alone_since = now
@@ -288,7 +302,7 @@ class Lifecycle:
 
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects = self.check_links(now)
-        if has_ended := self.isolation.has_run_ended(now):
+        if has_run_ended := self.isolation.has_run_ended(now):
             self._progress.follow_others(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
@@ -302,7 +316,7 @@ class Lifecycle:
             effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
         hopeless = self.joiner.why_hopeless(self._progress, now, self._commands.is_stopped)
-        if has_ended and not self.has_state:
+        if has_run_ended and not self.has_state:
             hopeless = ENDED_FIRST
         is_back = self._settings.resumed and not self.has_state
         if is_back and (hopeless or self.resuming.is_left_alone(bool(self._links.up), now)):

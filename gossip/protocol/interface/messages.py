@@ -161,6 +161,7 @@ class Status:
     cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
     reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (streaming/means.py)
+    is_spent: bool = False  # its loop has made all the steps that it may, and waits for the final model
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
