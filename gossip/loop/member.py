@@ -38,6 +38,7 @@ COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
 ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
 OTHER_LAYOUT_S = 60.0  # until the user is warned that a member does not exchange the parameters that were unfrozen
+CUT_OFF_S = 60.0  # that a member without steps left waits for a lost link to come back
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
@@ -376,6 +377,23 @@ class LoopMember:
             self._raise_failure()
             if not is_over:
                 self._sync.sync_now()
+
+    def _wait_for_the_end(self) -> None:
+        """Answer exchanges without steps, until the run is over or no other member is left."""
+        self._count_the_last_steps()
+        if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
+            return
+        self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
+        linked_at = time.monotonic()
+        while not self._node.has_ended.wait(0.1) and not self._node.is_over:
+            self._sync.sync_now()
+            self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
+            self._follow_unfreezing()
+            if not self._sync.is_alone:
+                linked_at = time.monotonic()
+            elif not (self._node.cut_off_from or self._node.others) or time.monotonic() > linked_at + CUT_OFF_S:
+                self._node.notify("no other member is left, so this one leaves before the end of the run")
+                return
 
     def _count_the_last_steps(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""

@@ -152,6 +152,10 @@ class BackgroundNode:
         """Change fields of this member's status."""
         self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
 
+    def set_spent(self, is_spent: bool) -> None:
+        """Say whether this member has made its last step."""
+        self._call(lambda engine: engine.node.life.set_spent(is_spent))
+
     def wait_until_counted(self, patience_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
         with self._counting:

@@ -24,6 +24,7 @@ except ModuleNotFoundError as error:
 
 from gossip.torch.checkpoint import load, restore, save
 from gossip.torch.joining import join
+from gossip.torch.privacy import seed_secretly
 from gossip.torch.swarm import Swarm
 
-__all__ = ["Swarm", "join", "load", "restore", "save"]
+__all__ = ["Swarm", "join", "load", "restore", "save", "seed_secretly"]

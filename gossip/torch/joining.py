@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
@@ -47,6 +47,7 @@ def join(
     renormalise: bool = True,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
+    private_steps: int | None = None,
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -68,6 +69,8 @@ def join(
     average like parameters, the same for all members; running statistics always are.
 
     rule: the update rule and its codec (docs/algorithm.md). All members need the same names of both.
+
+    private_steps: with Opacus, the most steps that this member makes in the run, restarts included.
 
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
@@ -91,7 +94,7 @@ def join(
 
     def member(is_rank: bool = False) -> Swarm:
         given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
-        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank)
+        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank, private_steps=private_steps)
 
     if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
         ranks: Any = Ranks(
@@ -114,6 +117,6 @@ def unwrapped(model: nn.Module | AmongRanks) -> nn.Module:
         elif isinstance(compiled := getattr(model, "_orig_mod", None), nn.Module):  # torch.compile
             model = compiled
         elif type(model).__module__.startswith("opacus.grad_sample"):
-            model = model.get_submodule("_module")
+            model = cast(nn.Module, model._module)
         else:
             return model

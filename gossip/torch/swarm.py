@@ -27,6 +27,7 @@ from gossip.streaming.trainer import StreamedTrainer
 from gossip.torch.buffers import Buffers
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.parameters import user_model
+from gossip.torch.privacy import Privacy
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.scaled_rate import ScaledRate, require_rates
@@ -94,6 +95,7 @@ class Swarm(LoopMember):
         *,
         shared_buffers: Sequence[str] = (),
         is_rank: bool = False,
+        private_steps: int | None = None,
     ) -> None:
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
@@ -111,15 +113,24 @@ class Swarm(LoopMember):
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
         self._buffers, self._buffers_at = Buffers(model, shared_buffers), 0.0
-        own = user_model(model, optimizers, loss, shared_buffers, options.rule)
+        if is_rank and private_steps is not None:
+            raise SpecError("private_steps: expected a member of one process; end the ranks' loops yourself")
+        privacy = Privacy(model, optimizers, shared_buffers, private_steps)
+        self._privacy, self._is_rank = privacy, is_rank
+        # Donors would learn of a private loss by which of them are trusted.
+        judge = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
+        own = user_model(model, optimizers, judge, shared_buffers, options.rule)
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
             on_failure.callback(self._node.stop, "it could not join")
             for each in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
                 require_rates(that_steps(each))
+            watching = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
+            on_failure.enter_context(watching)
             self._compare_buffers()
             controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
+            self._hooks.enter_context(watching)
             on_failure.pop_all()
         _joined.add(model)
 
@@ -130,6 +141,19 @@ class Swarm(LoopMember):
             return CopiedTrainer(model, seed, steps, policy)
         return StreamedTrainer(model.device, model, seed, steps, policy)
 
+    @property
+    def is_over(self) -> bool:
+        """As of any member, and also once this one has made its `private_steps`."""
+        return self._privacy.is_spent or super().is_over
+
+    def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
+        """Report how this member does, unless it trains with Opacus."""
+        if not self._privacy.check():
+            super().log(loss=loss, accuracy=accuracy)
+
+    def _on_batch(self) -> None:
+        self._asked = 0  # a step of Opacus may take thousands of batches
+
     def _after_step(self) -> None:
         super()._after_step()
         self._compare_buffers()
@@ -139,12 +163,14 @@ class Swarm(LoopMember):
             return
         self._buffers_at = now + BUFFERS_EVERY_S
         if ours := self._buffers.sketch():
-            self._node.set_status(buffer_sketch=ours)
+            self._node.set_status(buffer_sketch=b"" if self._privacy.check() else ours)
             if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
                 warnings.warn(news, stacklevel=5)
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, for a DataLoader."""
+        if self._privacy.check():
+            self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
         return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
 
     def __exit__(
@@ -152,6 +178,14 @@ class Swarm(LoopMember):
     ) -> None:
         self._hooks.close()
         _joined.discard(self.model)
-        super().__exit__(kind, error, trace)
-        if self.left_as is not None:
-            _left[self.model] = self.left_as
+        privacy = self._privacy
+        try:
+            if kind is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):
+                self._wait_for_the_end()
+        except BaseException as interruption:
+            kind = type(interruption)
+            raise
+        finally:
+            super().__exit__(kind, error, trace)
+            if self.left_as is not None:
+                _left[self.model] = self.left_as

@@ -165,6 +165,10 @@ class Private(Plain):
 class Lightning(Plain):
     interval = "step"
 
+    def __init__(self) -> None:
+        pytest.importorskip("lightning")  # before the seeds are set: its import draws random numbers
+        super().__init__()
+
     def settings(self, callbacks: Any) -> dict[str, Any]:
         return {"max_epochs": EPOCHS}
 
@@ -230,7 +234,8 @@ def test_a_swarm_of_one_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFi
         states.append(loop.state())
         warned.append({str(each.message) for each in said if issubclass(each.category, UserWarning)})
     assert [name for name, each in states[0].items() if each != states[1][name]] == []
-    assert warned[1] <= warned[0] and "gossip:" not in capsys.readouterr().err
+    expected = int(kind is Private)  # it says what it sends, and that its noise has a known seed
+    assert len(warned[1] - warned[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
 class Detector(Plain):
