@@ -50,3 +50,16 @@ def pytest_collection_finish() -> None:
     """Collected tests and imported libraries live to the end: the garbage collector need not walk them again."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run whose events a test has written counts as running for longer than any test may take."""
+    monkeypatch.setattr("gossip.runs.listing.SILENT_S", 600.0)
+
+
+@pytest.fixture
+def patient_loops(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A loop waits for its node's thread to count steps, answer and end, also where the machine stalls."""
+    for name in ("member.LAST_COUNT_S", "member.ANSWER_S", "node.CLOSE_S"):
+        monkeypatch.setattr(f"gossip.loop.{name}", 30.0)

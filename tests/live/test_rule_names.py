@@ -23,6 +23,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.rule import Rule
 from tests.loop.numbers import Weights, model, options
 
+pytestmark = pytest.mark.usefixtures("patient_loops")
 OPTIONS = NodeOptions(listen="127.0.0.1:0")
 
 

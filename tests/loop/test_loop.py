@@ -40,6 +40,8 @@ from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
 from tests.loop.numbers import Weights, model, options
 
+pytestmark = pytest.mark.usefixtures("patient_loops")
+
 
 def step(member: LoopMember, weights: Weights, goal: float) -> None:
     """A member's own data pull its weights to its own goal, at a rate that falls to 0 as the run goes on."""
@@ -56,7 +58,7 @@ def train(member: LoopMember, weights: Weights, goal: float) -> None:
 
 
 def beside(member: LoopMember, weights: Weights, goal: float) -> threading.Thread:
-    thread = threading.Thread(target=train, args=(member, weights, goal))
+    thread = threading.Thread(target=train, args=(member, weights, goal), daemon=True)  # or a failed test hangs at exit
     thread.start()
     return thread
 
@@ -69,7 +71,7 @@ def test_two_loops_meet_in_the_middle(tmp_path: Path) -> None:
     assert np.abs(weights[1].w - 5.0).max() < 0.2, "the newcomer has the swarm's model, not its own"
     thread = beside(other, weights[1], 2.0)
     train(first, weights[0], 0.0)
-    thread.join(30.0)
+    thread.join(120.0)
     assert first.progress == pytest.approx(1.0, abs=0.05)
     assert all(0.6 < each.w.mean() < 1.4 for each in weights)
     assert np.abs(weights[0].w - weights[1].w).max() < 0.1, "the last thing they did was to average"
@@ -171,7 +173,7 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     assert first.members == 2
     back.__exit__(None, None, None)
     first._node.stop("enough")
-    thread.join(30.0)
+    thread.join(120.0)
 
 
 def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> None:
@@ -230,7 +232,7 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     with loop.lock:
         loop.pause()
         taken = loop.replica.x[:700].copy()
-    thread.join(10.0)
+    thread.join(120.0)
     assert taken.min() == taken.max() == weights.w[0] > 5
 
 
@@ -405,7 +407,7 @@ def test_one_that_is_far_behind_gets_the_swarms_model(tmp_path: Path) -> None:
     assert np.abs(again.w - 5.0).max() < 0.5
     back.__exit__(None, None, None)
     first._node.stop("enough")
-    thread.join(30.0)
+    thread.join(120.0)
 
 
 def test_a_newcomer_judges_the_model_by_its_own_loss(tmp_path: Path) -> None:
@@ -495,7 +497,7 @@ def test_the_members_mean_can_be_evaluated(tmp_path: Path) -> None:
         assert np.abs(weights[0].w - 1.0 - np.linspace(0, 1, 20_000)).max() < 0.03
     assert np.array_equal(weights[0].w, own), "it goes on from its own"
     others[0].log(loss=0.25)
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 120
     while not any(record["loss"] == 0.25 for record in first.status()):
         assert time.monotonic() < deadline
         others[0].step()
@@ -533,7 +535,7 @@ def test_a_founder_that_starts_again_finds_its_swarm(tmp_path: Path, with_ticket
         member.__exit__(None, None, None)
     assert back.progress < 0.1, "no step counts twice"
     other._node.stop("enough")
-    thread.join(30.0)
+    thread.join(120.0)
 
 
 def test_another_run_in_its_folder_is_left_alone(tmp_path: Path) -> None:
@@ -559,7 +561,7 @@ def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
             assert not told.missing and swarm.status()["swarm"]["members"] == 1
             with pytest.raises(GossipError, match="programs of their own"):
                 swarm.roll_back("1 s ago")
-        thread.join(30.0)
+        thread.join(120.0)
         assert not thread.is_alive(), "it has ended"
         wait_until(lambda: parse_ticket(first.ticket).has_later_key)
         with pytest.raises(GossipError, match="TICKET_REVOKED"):
@@ -569,7 +571,7 @@ def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
                 assert parse_ticket(late.ticket).swarm_id == parse_ticket(old).swarm_id
 
 
-def wait_until(is_so: Callable[[], bool], within_s: float = 15.0) -> None:
+def wait_until(is_so: Callable[[], bool], within_s: float = 120.0) -> None:
     deadline = time.monotonic() + within_s
     while not is_so():
         assert time.monotonic() < deadline

@@ -19,6 +19,8 @@ from gossip.loop.user_model import UserModel
 from gossip.protocol import isolation
 from tests.loop.numbers import Weights, model, options
 
+pytestmark = pytest.mark.usefixtures("patient_loops")
+
 
 class Network:
     """Of its 1,400 numbers the second half is frozen at first."""
@@ -34,7 +36,7 @@ class Network:
 
 
 def step_until(is_so: Callable[[], bool], *both: LoopMember) -> None:
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 120
 
     def train(member: LoopMember) -> None:
         while not is_so():

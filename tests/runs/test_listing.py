@@ -14,13 +14,14 @@ from gossip.apps.queue.store import CUT_OFF
 from gossip.history import MOMENTS_MAX, RunHistory
 from gossip.runs.listing import Listing, mark, shown_state
 
+pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
 
 
 def write(run: Path, *events: dict[str, Any], **notes: Any) -> Path:
     run.mkdir(parents=True, exist_ok=True)
-    (run / "run.json").write_text(json.dumps(notes))
     add(run / "events.jsonl", *events)
+    (run / "run.json").write_text(json.dumps(notes))  # last: events long after a result would mean a restart
     return run
 
 

@@ -25,15 +25,17 @@ from gossip.history import WHOLE_BYTES, RunHistory
 from gossip.runs.listing import mark
 from gossip.runs.pidfile import PidFile
 
+pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 KEY = "k" * 32
 
 
 def write_run(folder: Path, name: str, *events: dict[str, Any], **notes: Any) -> Path:
     run = folder / name
     run.mkdir(parents=True)
-    (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **notes}))
     lines = [json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) for event in events]
     (run / "events.jsonl").write_text("\n".join(lines) + "\n")
+    # Last: events long after a result would mean a restart.
+    (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **notes}))
     return run
 
 

@@ -13,7 +13,7 @@ from test_app import write_run
 from gossip.apps.board.bridges import send
 from gossip.errors import SpecError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("runs_stay_alive")]
 STEPS = 10
 
 
