@@ -52,6 +52,7 @@ data_dir = click.option("--data-dir", default="", help="Folder that holds the da
 run_dir = click.option("--run-dir", type=click.Path(path_type=Path), help="Folder for the run.  [default: runs/NAME]")
 
 DATA_TWICE = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
+NO_DATA = "an experiment, whose data all members get"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
@@ -162,6 +163,9 @@ def node(
     time: str,
     same_as: tuple[str, ...],
     share: str,
+    epsilon: float | None,
+    delta: float | None,
+    total_epsilon: float | None,
     label: str,
     backbone: str,
     name: str | None,
@@ -192,6 +196,7 @@ def node(
     from gossip.data.sources.opening import is_own_data
     from gossip.errors import SpecError
     from gossip.spec import is_known
+    from gossip.spec.private_data import budget_of, no_private_method
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import FollowedConsole
 
@@ -218,6 +223,9 @@ def node(
         raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
+    budget = budget_of(epsilon, delta, total_epsilon, share)
+    if budget and not brought and (spec or not goes_on):
+        raise no_private_method(NO_DATA)
     if backbone and not spec:
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
     experiment = experiments.read(spec, backbone) if spec and not brought else None
@@ -235,7 +243,7 @@ def node(
     if brought and (ticket or goes_on):
         bring = own.bring(brought, same_as, label, backbone, may_ask=not follow and detached is None)
     elif brought:
-        experiment = own.begin(brought, classes, time, label, backbone)
+        experiment = own.begin(brought, classes, time, label, backbone, budget)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
     options = NodeOptions(
@@ -259,6 +267,7 @@ def node(
         own=bring,
         brought=str(brought.expanduser().resolve()) if brought else "",
         share=share,
+        budget=budget,
         classes=own.names_in(classes),
         time=time,
         label=label,
@@ -297,6 +306,9 @@ def node(
 @data.label
 @data.backbone
 @click.option("--init", default="", metavar="RUN|MODEL", help="With DATA: start from this trained model.")
+@own.epsilon
+@own.delta
+@own.total_epsilon
 @sample
 @data_dir
 @upload
@@ -307,6 +319,9 @@ def train(
     label: str,
     backbone: str,
     init: str,
+    epsilon: float | None,
+    delta: float | None,
+    total_epsilon: float | None,
     nodes: int,
     host: str,
     alone_steps: int,
@@ -333,10 +348,16 @@ def train(
     from gossip.deploy.local import Launcher
     from gossip.spec import is_known
     from gossip.spec.own_data import is_prepared
+    from gossip.spec.private_data import budget_of, no_private_method
 
-    if not is_known(spec) and is_own_data(spec):
+    budget, is_data = budget_of(epsilon, delta, total_epsilon), not is_known(spec) and is_own_data(spec)
+    if budget and (init or not is_data):
+        raise no_private_method("a model from --init" if is_data else NO_DATA)
+    if is_data:
         if data_dir and not is_prepared(spec):
             raise click.UsageError(DATA_TWICE.format("train"))
+        if budget:
+            spec, label, backbone = own.synthetic(spec, label, backbone, budget), "", ""
         experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone)
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")

@@ -18,6 +18,7 @@ from gossip.runs.held_out_photos import Previews, are_new_photos, held_out_photo
 from gossip.runs.labelled_table import held_out_table
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.members_data import Own, in_form
+from gossip.spec.private_data import real_data
 
 NAMES_SHOWN = 5
 
@@ -52,6 +53,7 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
         found = HeldOut(dataset, [f"all rows of {given.name} count, also any that the model was trained on", *odd])
     else:
         folder = data_dir or trained.data_dir
+        recipe, folder = real_data(recipe, folder)
         dataset = load_dataset(recipe, folder, parts=("test",))
         found = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
     if trained.backbone and not recipe.backbone:

@@ -14,6 +14,7 @@ import click
 from gossip.commands.data import ProgressLines, backbone, label, preparing
 
 if TYPE_CHECKING:
+    from gossip.privacy.gaussian import Budget
     from gossip.spec import Experiment
     from gossip.spec.members_data import Own
 
@@ -62,6 +63,19 @@ time = click.option(
     metavar="DURATION",
     help="With DATA that begins a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
 )
+epsilon = click.option(
+    "--epsilon",
+    type=float,
+    metavar="E",
+    help="With DATA: differential privacy for each photo or row, such as 8; smaller is more private.  [default: none]",
+)
+delta = click.option("--delta", type=float, metavar="D", help="With --epsilon: its delta.  [default: 1e-6]")
+total_epsilon = click.option(
+    "--total-epsilon",
+    type=float,
+    metavar="E",
+    help="With --epsilon: allow another release of the same data, if all releases together stay within this epsilon.",
+)
 OPTIONS = (
     classes,
     time,
@@ -83,6 +97,9 @@ OPTIONS = (
             "go, which can reveal what a photo shows.  [default: none]"
         ),
     ),
+    epsilon,
+    delta,
+    total_epsilon,
     label,
     backbone,
 )
@@ -100,13 +117,27 @@ def names_in(classes: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in classes.split(",") if name.strip())
 
 
-def begin(data: Path, classes: str, time: str, column: str, wish: str = "") -> Experiment:
+def begin(data: Path, classes: str, time: str, column: str, wish: str = "", budget: Budget | None = None) -> Experiment:
     """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
     from gossip.spec.members_data import Own, begin_with
 
     with preparing() as report:
-        own = Own(data=data, label=column, report=report, backbone=wish, say=click.echo)
+        own = Own(data=data, label=column, report=report, backbone=wish, say=click.echo, budget=budget)
         return begin_with(own, names_in(classes), time)
+
+
+def synthetic(data: Path, column: str, wish: str, budget: Budget) -> Path:
+    """Release the data for `gossip train`, and return the folder of their synthetic samples. Raises GossipError."""
+    from gossip.data.sources.account import account_in
+    from gossip.spec.members_data import Own, first_data
+    from gossip.spec.private_data import guarantee_of
+
+    with preparing() as report:
+        prepared = first_data(Own(data=data, label=column, report=report, backbone=wish, say=click.echo, budget=budget))
+    guarantee = guarantee_of(prepared.recipe, prepared.folder)
+    assert guarantee is not None
+    click.echo("\n".join([*account_in(guarantee.prepared.folder).lines(guarantee.prepared.odd), *guarantee.lines()]))
+    return prepared.folder
 
 
 def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, may_ask: bool) -> Own:

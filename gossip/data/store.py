@@ -48,8 +48,8 @@ class Dataset:
 
     mean: the recipe's mean colour, 0 to 1 by channel, which fills the free area of shifted images; () for black.
     test_names: what each held-out sample was called where it came from; () where this machine does not know.
-    is_own: whether only this member of the swarm has these samples, the held-out ones too. is_given: whether other
-    members share them, who test the model with samples of their own.
+    is_own: whether only this member of the swarm has these samples, the held-out ones too. is_given: whether they are
+    synthetic or shared by other members, and so do not count in the swarm's accuracy.
     """
 
     train_images: Inputs

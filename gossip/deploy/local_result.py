@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Any
 
 from gossip.history import NodeHistory
@@ -21,6 +22,7 @@ def add_up(
     """The result. Saves the survivors' mean model and the picture. Raises GossipError without survivors."""
     from gossip.data.store import load_dataset
     from gossip.runs import result as results
+    from gossip.spec.private_data import guarantee_of
     from gossip.training.building import model_of
     from gossip.ui.summary import save
 
@@ -34,6 +36,14 @@ def add_up(
     model = model_of(experiment)
     result = results.add_up(experiment, run, nodes, survivors)
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
+    if guarantee := guarantee_of(recipe, experiment.node.data_dir):  # the nodes had only synthetic samples to test with
+        dataset, alone_steps = guarantee.held_out(), 0
+        real = {
+            name: model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy for name, x in models.items()
+        }
+        for node in result["nodes"]:
+            node["accuracy"] = real.get(node["id"])
+        result |= {"accuracy_mean": fmean(real.values()), "accuracy_min": min(real.values()), **guarantee.as_json()}
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
     result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)

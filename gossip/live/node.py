@@ -21,7 +21,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop, ticket_of
-from gossip.live.node_data import ChunkedData, GivenData, OwnData, WholeData, open_data
+from gossip.live.node_data import ChunkedData, GivenData, OwnData, PrivateData, WholeData, open_data
 from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
     LiveNode,
@@ -40,11 +40,12 @@ from gossip.net.ledger import Ledger
 from gossip.net.tcp import missing_guards
 from gossip.net.tickets import swarm_id
 from gossip.observe import Console
+from gossip.privacy.head import head_from_sums
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
-from gossip.runs.node_result import with_own_data
+from gossip.runs.node_result import over_everybodys, with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
 from gossip.training.building import model_of
@@ -116,6 +117,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if live.entry.experiment.recipe.is_own:
             options = with_brought(options, machine.data_dir)
         data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
+        if options.budget and not isinstance(data, PrivateData):
+            raise SpecError("--epsilon: the synthetic samples are not here; start again with DATA")
         if isinstance(data, OwnData | GivenData):
             for line in data.story(begins=past is None and ticket is None):
                 console.say(line)
@@ -154,7 +157,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
                 live.addresses.write_now(core)  # it holds the command, by which checkpoints are chosen
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
-        result = node.result() | (account_in(data.prepared.folder).as_json() if isinstance(data, OwnData) else {})
+        result = node.result() | (account_in(data.real.folder).as_json() if isinstance(data, OwnData) else {})
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
@@ -219,6 +222,7 @@ class _TrainingNode:
             data=self.data.workers,
             chunks=self.data.chunks,
             shared=self.data.shared,
+            is_private=isinstance(self.data, PrivateData),
             waits_for_others=self.options.waits_for_others,
             resumed=resumed,
         )
@@ -307,15 +311,47 @@ class _TrainingNode:
             own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
-        result = self._save_result(result, trainer.x if is_good else None)
+        from_sums = self._head_from_sums() if is_good and last else None
+        x = trainer.x if from_sums is None else from_sums
+        if isinstance(self.data, PrivateData):
+            result |= self.data.guarantee.as_json()
+        if is_good and last and (from_sums is not None or isinstance(self.data, PrivateData)):
+            result |= self._on_real_samples(x, is_trained=from_sums is None)
+        result = self._save_result(result, x if is_good else None)
         if result["outcome"] in COMPLETED:
-            if has_learnt:
+            if has_learnt and "epsilon" not in result and from_sums is None:
                 self._judge_length(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
         self.observe("finished", result | _line_bytes(self.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.folder.path)}
+
+    def _head_from_sums(self) -> NDArray[np.float32] | None:
+        core = self.loop.engine.node
+        members, banned = core.membership.members, core.membership.banned
+        others = [member.key for member in members.values() if member.status.step and member.key not in banned]
+        parcels = core.shared.class_sums(others)
+        x = head_from_sums(self.model, self.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
+        if x is not None and len(parcels) <= len(others):
+            self.console.say(
+                f"the trained model contradicts the class sums of {len(parcels)} private members, so the saved one is "
+                "computed from those alone; a member may have sent harmful updates or wrong labels"
+            )
+        return x
+
+    def _on_real_samples(self, x: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
+        """The result's accuracies, measured after all links are closed. is_trained: other members have tested x too."""
+        real = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
+        found, classes = (
+            self.model.evaluate(x, real.test_images, real.test_labels),
+            self.entry.experiment.recipe.classes,
+        )
+        by_name = counts_of(real.test_labels, found.predictions, classes)
+        counts = {label: by_name[name] for label, name in enumerate(classes) if by_name[name][1]}
+        own = over_everybodys(counts, classes, found.accuracy)
+        with_others = with_own_data(self.loop.engine.node.scores, classes, found.accuracy, counts, counts)
+        return own | with_others if is_trained else with_others | own | {"from_class_sums": True}
 
     def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
         """predictions: uint16[n], for the first n held-out samples."""

@@ -7,6 +7,7 @@ import os
 import random
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -28,9 +29,11 @@ from gossip.live.shared_data import shared_by_members
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec import Experiment
 from gossip.spec.members_data import Own, counted, in_form, parcel
 from gossip.spec.own_data import Prepared
+from gossip.spec.private_data import Guarantee, guarantee_of
 from gossip.spec.units import bytes_of, share_of
 from gossip.util.atomic_files import write_atomically
 from gossip.util.limits import available_memory
@@ -101,24 +104,27 @@ class OwnData(WholeData):
 
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
-        self.prepared = prepared
+        self.prepared = self.real = prepared
         content, self._count = parcel(self.dataset, share)
         self.shared = (content,) if content else ()
 
     def story(self, *, begins: bool) -> list[str]:
         """What it trains on, and what others get, in lines for a person. begins: whether this is the first member."""
-        counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.prepared).items())
+        counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.real).items())
         lines = [
-            *account_in(self.prepared.folder).lines(self.prepared.odd),
-            f"yours: {counts}; {len(self.dataset.test_labels):,} of them only test the model",
+            *account_in(self.real.folder).lines(self.real.odd),
+            f"yours: {counts}; {self.real.recipe.test_samples:,} of them only test the model",
         ]
         if begins and (words := _words(self._experiment.recipe)):
             lines.append(f"members see the names of your columns, and these words: {words}")
+        return lines + self._what_leaves(begins=begins)
+
+    def _what_leaves(self, *, begins: bool) -> list[str]:
         features = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
             rest = "features can reveal what a photo shows" if features else "the others stay here"
-            return [*lines, f"{features}{self._count:,} of them go to all members ({_size(*self.shared)}); {rest}"]
-        lines.append("they stay on this machine")
+            return [f"{features}{self._count:,} of them go to all members ({_size(*self.shared)}); {rest}"]
+        lines = ["they stay on this machine"]
         if begins:
             few, count = parcel(self.dataset, ADVISED)
             lines.append(
@@ -126,6 +132,21 @@ class OwnData(WholeData):
                 f"--share {ADVISED:.0%} would send {features}{count:,} of yours to all members, {_size(few)}"
             )
         return lines
+
+
+class PrivateData(OwnData):
+    """Synthetic samples in place of a member's own. Those of photos are its class sums, and go to all members."""
+
+    def __init__(self, experiment: Experiment, prepared: Prepared, guarantee: Guarantee) -> None:
+        super().__init__(experiment, prepared, 0.0)
+        self.dataset = replace(self.dataset, is_given=True)
+        self.guarantee, self.real = guarantee, guarantee.prepared
+        if experiment.recipe.backbone:
+            share = min(1.0, SHARED_BYTES_MAX / 2 / self.dataset.train_images.nbytes)
+            self.shared = (parcel(self.dataset, share)[0],)
+
+    def _what_leaves(self, *, begins: bool) -> list[str]:
+        return self.guarantee.lines()
 
 
 class GivenData(WholeData):
@@ -188,7 +209,10 @@ def open_data(
                 "each member of this swarm trains on data of its own, and none shares any; add yours: gossip node "
                 "--join TICKET FOLDER"
             )
-        return OwnData(experiment, in_form(own, recipe), share_of(share) if share else 0.0)
+        prepared = in_form(own, recipe)
+        if guarantee := guarantee_of(recipe, prepared.folder):
+            return PrivateData(experiment, prepared, guarantee)
+        return OwnData(experiment, prepared, share_of(share) if share else 0.0)
     if own is not None:
         raise DataError(
             f"{own.name}: not used, since this swarm trains on data that all members share, {recipe.name}; to train on "

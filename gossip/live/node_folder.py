@@ -26,6 +26,7 @@ from gossip.net.join import JOIN_TIMEOUT_S
 from gossip.net.security import KEY_FILE_HEAD, KeyPair, load_keys, load_or_create_keys
 from gossip.net.shared_secret import SharedSecret
 from gossip.net.tickets import SEEDS_MAX, Ticket, swarm_id
+from gossip.privacy.gaussian import Budget
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.pidfile import running_pid
@@ -66,6 +67,7 @@ class NodeOptions:
     own: Own | None = None  # data that this member brings, and keeps
     brought: str = ""  # where those came from, to know the run again
     share: str = ""  # part of them that goes to all members, such as "1%"
+    budget: Budget | None = None  # of differential privacy for them; None: as before a restart, else none
     # What the first member asks for. They are in a new run's experiment already; a restart compares or reuses them.
     classes: tuple[str, ...] = ()
     time: str = ""
@@ -181,7 +183,7 @@ def find_home(
             try:
                 _read_past(RunFolder(folder), options, experiment, ticket, secret)
             except GossipError as error:
-                passed_over = passed_over or _passed_over(RunFolder(folder), experiment, ticket, error)
+                passed_over = passed_over or _passed_over(RunFolder(folder), experiment, ticket, options.brought, error)
                 raise
             try:
                 lock = RunLock.take(folder)
@@ -197,11 +199,14 @@ def find_home(
     return Home(running=running, passed_over=passed_over)
 
 
-def _passed_over(run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, why: GossipError) -> str:
+def _passed_over(
+    run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, brought: str, why: GossipError
+) -> str:
     """A line for a user who may expect this run to be resumed; else "". Raises GossipError."""
     if run.is_finished or running_pid(run.path) or (swarm := read_swarm_file(run.path)) is None:
         return ""
     has_name = experiment is not None and run.experiment().name == experiment.name
+    has_name &= run.notes().get("node", {}).get("brought", "") == brought
     if not (ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name):
         return ""
     resume = f"gossip node --run-dir {shlex.quote(str(run.path))}"

@@ -11,6 +11,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -30,12 +31,14 @@ from gossip.net.shared_secret import PATIENCE_S, SharedSecret, read_shared_secre
 from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
+from gossip.privacy.gaussian import Budget
 from gossip.protocol.interface.messages import DEFAULT_CODEC, DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Endpoint
 from gossip.spec import Experiment
 from gossip.spec.addresses import NONE, with_meeting_points
+from gossip.spec.experiment import name_of
 from gossip.spec.sections import NodeSpec
 
 if TYPE_CHECKING:
@@ -178,7 +181,8 @@ class LiveNode:
         if self._past is not None:
             self.folder = self._past.run
             return
-        self.folder = RunFolder.create(self._as_given, self._options.run_dir)
+        brought = self._options.own.path if self._options.own else self._options.brought
+        self.folder = RunFolder.create(self._as_given, self._options.run_dir, name=brought and name_of(Path(brought)))
         on_created(self.folder)
         self.addresses = move_in(self.folder, self.entry, self._keys, self._options)
 
@@ -309,6 +313,7 @@ def as_before(options: NodeOptions, past: Past) -> NodeOptions:
     return replace(
         options,
         shard=shard if options.shard is None else options.shard,
+        budget=options.budget or (Budget(*before["budget"]) if "budget" in before else None),
         meet=options.meet or tuple(before.get("meet", ())),
         open_port=before.get("open_port") if options.open_port is None else options.open_port,
         **{key: getattr(options, key) or before.get(key, "") for key in REMEMBERED if key not in options.cleared},
@@ -331,7 +336,8 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
     listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
     place = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
-    return {key: getattr(options, key) for key in REMEMBERED} | router | place
+    budget = {"budget": [options.budget.epsilon, options.budget.delta]} if options.budget else {}
+    return {key: getattr(options, key) for key in REMEMBERED} | router | place | budget
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:

@@ -31,6 +31,8 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
         if (value := getattr(options, key)) and not getattr(given, key):
             say(f'--{key} {shlex.quote(value)} is kept from the last start; --{key} "" removes it')
     if not recipe.is_own:
+        if given.budget:
+            raise SpecError(f"--epsilon: {past.run.path} trains on data that all members get; leave it out")
         if note := note_on_kept_data(recipe):
             say(note)
         return options
@@ -50,7 +52,7 @@ def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
     own = options.own or (Own(data=Path(data_dir)) if data_dir else None)
     if own is None or (isinstance(own.data, Path) and is_prepared(own.data) and options.own is None):
         return options
-    return replace(options, own=own, brought=own.path)
+    return replace(options, own=replace(own, budget=options.budget or own.budget), brought=own.path)
 
 
 def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
@@ -87,6 +89,8 @@ def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -
     train = past.experiment.train
     time = given.time or ("" if train.early_stop_after else train.time)
     kept = {"--classes": ",".join(options.classes), "--time": time}
+    if options.budget and not given.budget and not given.share:
+        kept |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
     words = [word for name, value in kept.items() if value and f" {name}" not in command for word in (name, value)]
     return command.removesuffix("--fresh") + shlex.join([*words, "--fresh"])
 
@@ -104,6 +108,10 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
 
 def _conflicts(given: NodeOptions, past: Past, before: dict[str, Any]) -> list[str]:
     train, classes, found = past.experiment.train, past.experiment.recipe.classes, []
+    if given.budget and "budget" not in past.options:
+        found.append("--epsilon is new, but this node has sent updates without it")
+    if given.share and "budget" in past.options:
+        found.append("--share would send real samples, but this node began with --epsilon")
     if added := further_classes(given.classes, classes):
         found.append(f"--classes adds {', '.join(added)}")
     dropped = further_classes(before.get("classes", ()), given.classes) if given.classes else []

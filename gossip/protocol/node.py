@@ -91,7 +91,7 @@ class Node:
             settings.early_stop_after_s,
         )
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
-        self.shared = SharedSamples(settings.shared, settings.incarnation)
+        self.shared = SharedSamples(settings.shared, settings.incarnation, settings.is_private)
         self.commands = Commands(self.membership)
         self.saving = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
@@ -513,9 +513,12 @@ class Node:
                 return effects + self.life.on_settled(now)
         elif self.life.settling.exchange_is_due(now):
             if self.life.settling.is_over(self.links.up, now):
-                return effects + self.life.on_settled(now)
+                effects += self.life.on_settled(now)
+                return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
             chance, round_trip_s = self._rng.random(), self.exchanges.round_trip_s
             if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, chance, now):
                 effects += self._exchange(now, is_last=True)
-        effects += self.saving.on_tick(now, lambda: self.notes(now))
-        return effects + self.reports.on_tick(now)
+        return effects + self._save_and_report(now)
+
+    def _save_and_report(self, now: float) -> list[ev.Effect]:
+        return self.saving.on_tick(now, lambda: self.notes(now)) + self.reports.on_tick(now)

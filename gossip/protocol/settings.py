@@ -70,4 +70,5 @@ class NodeSettings(RunSettings):
     parameters: int = 0  # parameters of the model that exchanges may send; 0 if unknown
     upload_bytes_per_s: float = math.inf  # a cap on everything this node sends
     shared: tuple[bytes, ...] = ()  # samples that this node gives to everybody, in parcels
+    is_private: bool = False  # then its only parcel holds its noised class sums
     chunks: ChunkSettings = NO_CHUNKS  # of a data set that arrives while the node trains

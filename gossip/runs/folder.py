@@ -45,16 +45,22 @@ class RunFolder:
 
     @classmethod
     def create(
-        cls, experiment: Experiment, wanted: Path | None = None, under: Path = Path("runs"), data_dir: str = ""
+        cls,
+        experiment: Experiment,
+        wanted: Path | None = None,
+        under: Path = Path("runs"),
+        data_dir: str = "",
+        name: str = "",
     ) -> RunFolder:
         """Create a folder: `wanted`, or the first free one of runs/NAME, runs/NAME-2, ...
 
         Notes where the data files are, so that the model can be evaluated: data_dir, or where the experiment says.
-        Raises SpecError where it cannot be made, or holds a run already.
+        name: in place of the experiment's. Raises SpecError where it cannot be made, or holds a run already.
         """
-        path = wanted or under / experiment.name
+        name = name or experiment.name
+        path = wanted or under / name
         try:
-            run = cls(_claim(wanted) if wanted else _next_free(under, experiment.name))
+            run = cls(_claim(wanted) if wanted else _next_free(under, name))
         except OSError as error:
             raise SpecError(f"{path}: cannot make the run's folder ({error.strerror}); choose another") from error
         run.write_spec(experiment)

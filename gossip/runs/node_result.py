@@ -8,7 +8,7 @@ from typing import Any
 from gossip.history import accuracy_note, has_model
 from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.scores import Scores
+from gossip.protocol.run_state.scores import Counts, Scores
 from gossip.runs.class_report import class_report
 from gossip.runs.own_errors import worse_notes, worse_on_own
 
@@ -86,16 +86,18 @@ def over_everybodys(
     }
 
 
-def with_own_data(scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int]) -> dict[str, Any]:
+def with_own_data(
+    scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int], unsent: Counts | None = None
+) -> dict[str, Any]:
     """`over_everybodys` where the common model was tested, and in any case what the accuracy leaves out.
 
-    own: the classes of the samples on which `own_accuracy` was measured.
+    own: the classes of the samples on which `own_accuracy` was measured. unsent: a private member's counts.
     "accuracy_of" is "common_model", or "own_copy" where this member has ended without the final evaluation.
     "untested" has each class of which held-out samples are missing, or of which nobody has told of any: their number,
     how many of them their members' own copies last got right, and whether other samples of the class were tested.
     "worse_on_own" has the classes in which the common model does far worse on this member's samples than on the rest.
     """
-    counts, missing = scores.final(), scores.missing()
+    counts, missing = scores.final(unsent), scores.missing()
     tested = counts or own
     untested = {}
     for label, name in enumerate(classes):
@@ -103,7 +105,7 @@ def with_own_data(scores: Scores, classes: Sequence[str], own_accuracy: float, o
         if samples or label not in tested:
             untested[name] = {"samples": samples, "last_right": right, "in_part": label in tested}
     found = over_everybodys(counts, classes, own_accuracy) if counts else {}
-    worse = worse_on_own(scores.own_counts(), counts, classes) if counts else {}
+    worse = worse_on_own(unsent or scores.own_counts(), counts, classes) if counts else {}
     if worse:
         found["class_report"]["notes"] += worse_notes(worse)
     return found | {

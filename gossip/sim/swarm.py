@@ -111,6 +111,7 @@ class SimSwarm:
         self.network.refusal = self._refusal
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
+        self.own_settings: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
         self.addresses: dict[str, str] = {}  # of those that advertise anything but NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
         self.on_end: Callable[[SimNode], None] = lambda node: None  # called once a node has said goodbye
@@ -222,6 +223,7 @@ class SimSwarm:
             upload_bytes_per_s=pace.upload_bytes_per_s,
             chunks=self.chunks,
             keys=replace(keys, unix_s=-offset_s),
+            **self.own_settings.get(name, {}),
         )
         rng = random.Random(int.from_bytes(key[:8], "big") + incarnation)
         make = make_workers or self._idle_workers

@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ import numpy as np
 from msgspec import UNSET
 from numpy.typing import NDArray
 
-from gossip.backbones.catalog import NONE, find_backbone
+from gossip.backbones.catalog import BACKBONES, NONE, find_backbone
 from gossip.data.chunks import LABEL_BYTES, MANIFEST, parse_manifest
 from gossip.data.class_names import further_classes, meant, same_class
 from gossip.data.images import Fit, Shape
@@ -32,12 +33,14 @@ from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
 from gossip.data.sources.source import Pixels, Reader, Source, in_order
 from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError, cause
+from gossip.privacy.gaussian import Budget
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
-from gossip.spec.members_tables import beyond_form, has_open_scale, rows_in_form, without_rare_words
+from gossip.spec.members_tables import beyond_form, cells_of, has_open_scale, rows_in_form, without_rare_words
 from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
-from gossip.spec.photos import wished_backbone, with_backbone
+from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
+from gossip.spec.private_data import no_private_method, synthetic_set
 from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
@@ -74,6 +77,12 @@ class Own:
     report: Report = _quiet
     backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
     say: Callable[[str], object] = _unsaid  # which backbone was chosen, and how long its features will take
+    budget: Budget | None = None  # with one, synthetic samples are prepared in place of the real ones
+
+    @property
+    def short_name(self) -> str:
+        """For folders on this machine."""
+        return name_of(Path(self.path)) if self.path else "images"
 
     @property
     def name(self) -> str:
@@ -94,6 +103,8 @@ class Own:
         """The labelled data, and a mark that differs where they do. label, classes: as for `open_source`."""
         if isinstance(self.data, Path):
             path = self.data.expanduser()
+            if self.budget and is_prepared(path):
+                raise no_private_method("data that are prepared already")
             return open_source(path, self.label or label, classes), stamp(path) + self.label.encode()
         images, labels = self.data
         if has_named_columns(images):
@@ -112,24 +123,12 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     JOIN_TIME at the earliest and TIME at the latest, or sooner with a backbone. changes: as for `load`.
     Raises GossipError.
     """
-    source, mark = own.open("", classes)
-    if source.columns:
-        own_columns, source = {*source.columns}, without_rare_words(source)
-        mark += b"".join(msgspec.json.encode(each) for each in source.columns if each not in own_columns)
-    every = in_order({*source.classes, *further_classes(classes, source.classes)})
-    if len(every) < 2:
-        raise SpecError(
-            f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
-        )
-    name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
     backbone, changes = backbone_among(changes, own.backbone)
-    work = Preparation(source, name, mark + msgspec.json.encode(every), DEFAULTS, classes=every, backbone=backbone)
-    if work.choice.note:
-        own.say(work.choice.note)
-    prepared = _prepared(own, work)
+    prepared = first_data(replace(own, backbone=backbone), classes)
+    name = prepared.kind if own.path else own.short_name  # members must not see a file's
     recipe, columns = prepared.recipe, _columns_of(prepared)
     form = Recipe(
-        name=recipe.name,
+        name=f"{name}-{recipe.name.rpartition('-')[2]}",
         format="float-own" if recipe.dtype == "float32" else "own",
         shape=recipe.shape,
         classes=recipe.classes,
@@ -158,13 +157,33 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     return from_table(table, changes, name)
 
 
+def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
+    """The data that decide a swarm's form, prepared. classes: that other members may bring. Raises GossipError."""
+    source, mark = own.open("", classes)
+    every = in_order({*source.classes, *further_classes(classes, source.classes)})
+    if len(every) < 2:
+        raise SpecError(
+            f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
+        )
+    # Else the number of photos would choose a private member's backbone.
+    choice = choose(source, own.backbone or (next(iter(BACKBONES)) if own.budget and are_photos(source) else ""))
+    if choice.note:
+        own.say(choice.note)
+    if choice.backbone:
+        source = with_backbone(source, choice.backbone)
+    elif source.columns and not own.budget:
+        source = without_rare_words(source)
+        mark += msgspec.json.encode(source.columns)
+    return _prepared(own, source, mark + msgspec.json.encode(every), DEFAULTS, every, begins=True)
+
+
 def in_form(own: Own, recipe: Recipe) -> Prepared:
     """A member's data in the form of its swarm, prepared in this machine's cache. Raises DataError.
 
     recipe: of the format "own". A folder that is prepared already is used as it is.
     """
     _refuse_other_backbone(own, recipe)
-    if isinstance(own.data, Path) and is_prepared(own.data):
+    if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
         prepared = open_prepared(own.data)
         found, columns = prepared.recipe, _columns_of(prepared)
         wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
@@ -180,7 +199,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     known = {label: own.known[label] for label in source.classes if label in own.known}
     names = _meant(replace(own, answers={**known, **own.answers}), source, recipe)
     beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
-    beyond += beyond_form(source, recipe) if own.anew and recipe.columns else []
+    beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
     kept = [number for number, item in enumerate(source.items) if names[item.label]]
     if not kept:
         raise DataError(
@@ -199,11 +218,11 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
-    brought = Source(items, reader, source.odd, recipe.columns or (), source.label, dtype=recipe.dtype)
+    cells = partial(cells_of, source, kept) if source.cells else None
+    brought = Source(items, reader, source.odd, recipe.columns or (), source.label, cells, recipe.dtype)
     if recipe.backbone:
         brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
-    name = name_of(own.data.expanduser().resolve()) if isinstance(own.data, Path) else "images"
-    prepared = _prepared(own, Preparation(brought, name, told, options, classes=recipe.classes))
+    prepared = _prepared(own, brought, told, options, recipe.classes, begins=False)
     return replace(prepared, same_as=names, beyond_form=tuple(beyond))
 
 
@@ -271,12 +290,20 @@ def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
     )
 
 
-def _prepared(own: Own, work: Preparation) -> Prepared:
-    if (found := work.finished()) is not None:
-        return found
-    if work.planned.source.photos:
-        own.say(work.forecast())
-    return work.run(own.report)
+def _prepared(
+    own: Own, source: Source, mark: bytes, options: ImageOptions, classes: Sequence[str], *, begins: bool
+) -> Prepared:
+    def prepare(real: Source, more: bytes = b"") -> Prepared:
+        work = Preparation(real, own.short_name, mark + more, options, classes=classes)
+        if (found := work.finished()) is not None:
+            return found
+        if real.photos:
+            own.say(work.forecast())
+        return work.run(own.report)
+
+    if own.budget is None:
+        return prepare(source)
+    return synthetic_set(source, classes, own.budget, own.path, prepare, own.say, begins=begins)
 
 
 def _columns_of(prepared: Prepared) -> tuple[tuple[str, float, float], ...]:

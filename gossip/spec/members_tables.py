@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -45,11 +46,11 @@ def without_rare_words(source: Source) -> Source:
 
     Words are a part of the form. So only those stay that some rows share, and only of columns that hold few others:
     remarks and addresses are left out. Constant columns get features for the values that other members may have.
-    Raises DataError where nothing is left.
+    Ranges are rounded. Raises DataError where nothing is left.
     """
     assert source.cells is not None
     cells = with_decimal_mark(source.columns, source.cells())
-    every = [*source.columns, *_of_constants(source.columns, cells)]
+    every = [*map(_rounded, source.columns), *_of_constants(source.columns, cells)]
     names = [name for name, _, _ in every]
     table = of_new_rows(names, cells, "the table")
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
@@ -69,6 +70,16 @@ def without_rare_words(source: Source) -> Source:
     columns = tuple(every[place] for place in kept)
     source.odd.forget_left_out({source_of(names[place], names) for place in kept})
     return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept], columns)))
+
+
+def _rounded(column: Column) -> Column:
+    """Widened to a round step of up to a fifth of the range, so that its ends are no single rows' numbers."""
+    name, low, high = column
+    if constant_of(low, high) is not None or not 1e-300 < high - low < 1e300:
+        return column
+    digits = math.floor(math.log10((high - low) / 5))
+    step = 10.0**digits * max((each for each in (2, 5) if each * 10.0**digits <= (high - low) / 5), default=1)
+    return name, round(math.floor(low / step) * step, -digits), round(math.ceil(high / step) * step, -digits)
 
 
 def _of_constants(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
@@ -98,13 +109,19 @@ def beyond_form(source: Source, form: Recipe) -> list[str]:
     return [f"column {title}" for title in new] + [name for name in words if not find_title(name, theirs)]
 
 
+def cells_of(source: Source, kept: Sequence[int]) -> dict[str, list[str]]:
+    """Of these items of a table, by title."""
+    assert source.cells is not None
+    return {title: [texts[number] for number in kept] for title, texts in source.cells().items()}
+
+
 def rows_in_form(source: Source, kept: Sequence[int], form: Recipe, name: str) -> Inputs:
     """These items of a table as the swarm's model reads them. What they lose is added to the source's oddities.
 
     name: the table's, for errors. Raises DataError where it lacks a column, or has words in place of all its numbers.
     """
-    assert source.cells is not None and form.columns
-    given = {title: [texts[number] for number in kept] for title, texts in source.cells().items()}
+    assert form.columns
+    given = cells_of(source, kept)
     cells, names = with_decimal_mark(form.columns, given), [feature for feature, _, _ in form.columns]
     table = of_new_rows(names, cells, name)
     odd = source.odd

@@ -72,6 +72,10 @@ class Prepared:
     same_as: Mapping[str, str] = field(default_factory=dict)
     beyond_form: tuple[str, ...] = ()
 
+    @property
+    def kind(self) -> str:
+        return "table" if self.is_table else "photos"
+
 
 @dataclass(frozen=True, slots=True)
 class Origin:

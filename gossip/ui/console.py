@@ -326,6 +326,10 @@ def _by_class(event: Event) -> str:
     shown = ", ".join(f"{name} {accuracy:.0%}" for accuracy, name in shares[:CLASSES_SHOWN])
     is_whole = not any(each["samples"] for each in event.get("untested", {}).values())
     whose = "all members" if is_whole else "the members that stayed"
+    if event.get("from_class_sums") or event.get("accuracy_of") == "own_copy":
+        whose = "this member"
+    elif "epsilon" in event:
+        whose = "this member and any without --epsilon"
     return f" of {whose}: {shown}{' ...' if len(shares) > CLASSES_SHOWN else ''}"
 
 
@@ -338,6 +342,7 @@ def _left_out(event: Event) -> str:
         lines.append(f"held-out samples on members that left or did not answer: {some_of(gone)}")
     if unknown := [name for name, each in untested.items() if not each["samples"]]:
         lines.append(f"no member reported held-out samples of {some_of(unknown)}: the model may never have seen any")
+        lines[-1] += ", unless a member with --epsilon has some"
     return "\n  ".join(lines)
 
 

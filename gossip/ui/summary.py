@@ -29,7 +29,9 @@ def save(
 ) -> None:
     """Write the plot and the result to the run's folder. when: when the run began, for the plot's subtitle."""
     curves = [curve for curve in map(_curve, histories) if curve.points]
-    subtitle = f"{len(histories)} nodes, {experiment.data.partition}, {when}"
+    subtitle = f"{len(histories)} nodes, {experiment.data.partition}, {when}" + ", on synthetic samples" * (
+        "epsilon" in result
+    )
     shown = curves if len(curves) <= CURVES_MAX else gathered(curves)
     alone = result.get("accuracy_alone_max")
     run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=alone))
@@ -57,6 +59,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
             f"together every survivor reaches at least {result['accuracy_min']:.1%} "
             f"(mean {result['accuracy_mean']:.1%}, mean model {result['accuracy_of_mean_model']:.1%})"
         )
+    if "epsilon" in result:
+        console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each sample")
     if note := cut_off_note(result):
         console.say(f"cut off  {note}")
     if instead := result.get("saved_instead"):

@@ -6,6 +6,7 @@ The commands run in this process, up to the moment when training would begin.
 from __future__ import annotations
 
 import inspect
+import random
 import shlex
 import shutil
 import socket
@@ -58,6 +59,8 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.chdir(tmp_path)
     tiny_backbone.install(monkeypatch, tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("gossip.privacy.gaussian.token_bytes", random.Random(1).randbytes)
     monkeypatch.setattr("gossip.api.Launcher", launcher)
     monkeypatch.setattr("gossip.deploy.local.Launcher", launcher)
     monkeypatch.setattr("gossip.live.node._TrainingNode", node)
@@ -121,7 +124,7 @@ OF_ANY_MEMBER: dict[str, Callable[[Any], object]] = {
     "--name ann": lambda now: now.options.name == "ann",
     "--upload 1mbit/s": lambda now: now.experiment.node.upload == "1mbit/s",
     "--share 50%": lambda now: now.data.shared,
-    "--fresh": lambda now: now.run == "garden-2",
+    "--fresh": lambda now: now.run in ("garden-2", "yard-2"),
     "--run-dir other": lambda now: now.run == "other",
 }
 OF_ANY_TRAINING: dict[str, Callable[[Any], object]] = {
@@ -133,7 +136,15 @@ OF_ANY_TRAINING: dict[str, Callable[[Any], object]] = {
     "--run-dir other": lambda now: now.run_dir == Path("other"),
     "--backbone tiny": lambda now: now.experiment.recipe.backbone == "tiny",
 }
+PRIVATE = "garden --backbone tiny --epsilon 8"
+OF_ANY_BUDGET: dict[str, Callable[[Any], object]] = {
+    "--epsilon 4 --total-epsilon 10": lambda now: "epsilon 9.3" in now.said,
+    "--delta 1e-5 --total-epsilon 13": lambda now: "delta 1e-05" in now.said,
+    "--total-epsilon 20": lambda now: "epsilon 8 " in now.said and "spends nothing" in now.said,
+}
 CHANGES = [
+    *(Change(f"{command} {PRIVATE}", *each) for command in ("node", "train") for each in OF_ANY_BUDGET.items()),
+    Change("node garden --backbone tiny", "--epsilon 8", lambda now: now.data.guarantee.epsilon == 8, True),
     *(Change(first, *each) for first in (FOUNDER, JOINER) for each in OF_ANY_MEMBER.items()),
     *(Change(first, *each) for first in ("train garden", "train garden.toml") for each in OF_ANY_TRAINING.items()),
     Change(FOUNDER, "--classes blue,pink", lambda now: "pink" in now.experiment.recipe.classes, True),
@@ -148,8 +159,8 @@ CHANGES = [
     Change(f"{FOUNDER} --share 50%", "--share ''", lambda now: not now.data.shared),
     Change("node t.csv", "--label ward", lambda now: now.experiment.recipe.label == "ward", True),
     Change(JOINER, "--as grey=blue", lambda now: now.counts == {"red": 5, "blue": 5}),
-    Change(JOINER, "--join OTHER_TICKET", lambda now: now.run == "garden-2"),
-    Change(JOINER, "--key new.key", lambda now: now.run == "garden-2" and "--run-dir runs/garden" in now.said),
+    Change(JOINER, "--join OTHER_TICKET", lambda now: now.run == "yard-2"),
+    Change(JOINER, "--key new.key", lambda now: now.run == "yard-2" and "--run-dir runs/yard" in now.said),
     Change(f"{OF_FILE} --shard 0", "--shard 1", lambda now: now.options.shard == 1, True),
     Change(OF_FILE, "--data-dir yard", lambda now: now.experiment.node.data_dir == "yard"),
     Change(f"{OF_FILE} --run-dir a", "--backbone tiny", lambda now: now.experiment.recipe.backbone == "tiny", True),
@@ -192,6 +203,33 @@ def test_a_changed_option(change: Change) -> None:
 def test_data_cannot_be_named_twice(command: str) -> None:
     with pytest.raises(click.UsageError, match=f"gossip {command} FOLDER"):
         start(f"{command} garden --data-dir yard")
+
+
+@pytest.mark.parametrize("again", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
+def test_a_private_member_stays_private(again: str) -> None:
+    before = start(f"node {PRIVATE}").data.shared
+    assert start(again).data.shared == start(again).data.shared == before != ()
+    with pytest.raises(GossipError, match="began with --epsilon"):
+        start("node garden --share 50% --run-dir runs/garden")
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        *((f"node t.csv --epsilon {each}", "expected a positive number") for each in ("0", "-1", "nan", "inf")),
+        ("train t.csv --epsilon 8 --delta 1", "expected a probability"),
+        ("train t.csv --delta 1e-6", "add --epsilon"),
+        ("node t.csv --epsilon 8 --share 1%", "leave one of them out"),
+        ("node garden --epsilon 8 --backbone none", "no private method"),
+        ("node yard --join TICKET --epsilon 8", "no private method"),
+        ("node --join TICKET --epsilon 8", "no private method"),
+        ("train mnist-mlp --epsilon 8", "no private method"),
+    ],
+)
+def test_privacy_that_cannot_be_had_is_refused(command: str, error: str) -> None:
+    with pytest.raises(GossipError, match=error):
+        start(command)
+    assert not Path("state").exists()
 
 
 def test_an_option_that_is_kept_is_named() -> None:
@@ -293,7 +331,7 @@ def test_a_joiner_s_answers_hold_for_new_photos() -> None:
     start(f"{JOINER} --as grey=blue")
     draw(Path("yard"), {"grey": 8}, seed=4)
     shutil.rmtree("yard/red")
-    assert start("node --run-dir runs/garden").counts == {"blue": 8}
+    assert start("node --run-dir runs/yard").counts == {"blue": 8}
 
 
 def test_a_restart_from_python(capsys: pytest.CaptureFixture[str]) -> None:

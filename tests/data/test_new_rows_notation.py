@@ -47,9 +47,9 @@ def test_other_columns_tell_the_decimal_mark(low: float, high: float, expected: 
     assert new_rows(rows, [("income", low, high), ("x", 0, 1)], "t")[0].flat[0] == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("other", "largest"), [("0,5", 4300), ("0.5", 4.3), ("7", 4.3), ("a, b", 4.3)])
+@pytest.mark.parametrize(("other", "largest"), [("0,5", 4500), ("0.5", 4.5), ("7", 4.5), ("a, b", 4.5)])
 def test_the_first_table_s_decimal_mark(other: str, largest: float) -> None:
-    rows = [["income", "x", "label"], *[["4.300", other, "a"], ["1.200", other, "b"]] * 5]
+    rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
     source = without_rare_words(from_number_table(rows, "t", Oddities()))
     assert source.columns[0][2] == largest
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1

@@ -73,7 +73,7 @@ def test_an_earlier_versions_form_gets_pixels_and_says_what_is_clipped(swarm: Ex
     joined(swarm, own)  # the cache must not confuse the two
     prepared = in_form(own, form)
     assert load_dataset(form, str(prepared.folder)).train_images.dtype == np.uint8
-    assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18.")
+    assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18 to 40")
 
 
 def test_shared_features_arrive_whole_and_wild_ones_are_dropped(swarm: Experiment, tmp_path: Path) -> None:

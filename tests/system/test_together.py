@@ -8,6 +8,8 @@ import pytest
 from own_pictures import draw
 from processes import Start
 
+from tests.privacy.patients import write_patients
+
 pytestmark = pytest.mark.slow
 
 
@@ -56,3 +58,21 @@ def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
     member = start_node("--join", founder.ticket(), "two.csv", "--json", name="second", **env)
     results = [node.result(100.0) for node in (founder, member)]
     assert all(result["accuracy"] == 1.0 for result in results)
+
+
+def test_a_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
+    """Its accuracy is of its real rows, which the other member never hears of. No assertion depends on the noise."""
+    env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
+    one, two = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
+    founder = start_node(one, "--time", "10 min", "--json", name="first", **env)
+    member = start_node("--join", founder.ticket(), two, "--epsilon", "8", "--json", name="second", **env)
+    for node in (founder, member):
+        node.wait_for("status", 100.0, lambda event: event["step"] > 100 and event["members"] == 2)
+    start("stop", "--run", founder.run, "--json").result(60.0)
+    plain, private = (node.result(60.0) for node in (founder, member))
+    assert (private["epsilon"], private["delta"], "epsilon" in plain) == (8, 1e-6, False)
+    assert "with epsilon 8 and delta 1e-06" in " ".join(member.out.read_text().split())
+    assert plain["looked_at"] < 160, "a fifth of its own rows"
+    tested = start("eval", member.run, "--json", **env).result(60.0)
+    assert tested["accuracy"] == pytest.approx(private["own_accuracy"])
+    assert tested["samples"] < 160

@@ -138,6 +138,7 @@ def examined(run: Path) -> dict[str, Any]:
     from gossip.runs.held_out_photos import NO_PHOTOS, previews_of
     from gossip.runs.mistakes import examine
     from gossip.runs.trained_model import open_checkpoint, open_model
+    from gossip.spec.private_data import real_data
 
     newest = newest_model(run)
     if newest is None:
@@ -145,9 +146,10 @@ def examined(run: Path) -> dict[str, Any]:
     trained = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
     recipe = trained.recipe
     assert recipe is not None  # an experiment has one
-    if any(find_here(recipe, file, trained.data_dir) is None for file in recipe.files):  # a page downloads nothing
+    recipe, data_dir = real_data(recipe, trained.data_dir)
+    if any(find_here(recipe, file, data_dir) is None for file in recipe.files):  # a page downloads nothing
         return {"said": NOT_HERE}
-    dataset = load_dataset(recipe, trained.data_dir, parts=("test",), only_here=True)
+    dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
     if not len(dataset.test_labels):
         return {"said": NOT_HERE}
     found = examine(trained, dataset, dataset.test_labels, SHOWN)
@@ -156,7 +158,7 @@ def examined(run: Path) -> dict[str, Any]:
     shape = max(1, round(height * scale)), max(1, round(width * scale)), channels
     samples = [each.sample for each in found.mistakes]
     if trained.backbone:
-        preview = previews_of(recipe, trained.data_dir, dataset)
+        preview = previews_of(recipe, data_dir, dataset)
         images = [preview(sample, shape) for sample in samples]
     else:
         images = [None if trained.is_of_table else resize_pixels(dataset.test_images[n], shape, "pad") for n in samples]

@@ -56,11 +56,15 @@ def of_numbers(title: str, values: NDArray[np.float64]) -> list[Feature]:
     return features
 
 
+def date_names(title: str, dates: Dates) -> tuple[str, ...]:
+    """Of all features that a column of dates can have."""
+    read = f"{title} as {dates.order}" if dates.order else title
+    return f"days({read} - {EPOCH})", f"month({read})", f"weekday({read})", f"hour({read})"
+
+
 def of_dates(title: str, dates: Dates) -> list[Feature]:
     """The features of a column of dates; [] where all are the same."""
-    read = f"{title} as {dates.order}" if dates.order else title
-    names = (f"days({read} - {EPOCH})", f"month({read})", f"weekday({read})", f"hour({read})")
-    made = {name: _of_date(name, dates) for name in names}
+    made = {name: _of_date(name, dates) for name in date_names(title, dates)}
     features = [(name, values) for name, values in made.items() if len(np.unique(values[np.isfinite(values)])) > 1]
     if features and np.isnan(features[0][1]).mean() > MISSING_SHARE:
         name = f"{features[0][0]} is missing"
@@ -70,7 +74,7 @@ def of_dates(title: str, dates: Dates) -> list[Feature]:
 
 def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
     """The features of a column of words; [] where nearly every row has another one, or all the same."""
-    words = [_plain(cell) for cell in cells]
+    words = [plain_word(cell) for cell in cells]
     counts = Counter(words)
     if len(counts) < 2 or 2 * len(counts) > len(words):
         return []
@@ -89,7 +93,7 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
         scales = [(float(f"{abs(number) * unit:g}"), reach) for unit, reach in SCALES] if number else SCALES_OF_ZERO
         middles = [(unit, asinh(number / unit), reach) for unit, reach in scales]
         return [(f"asinh({title} / {unit:g})", middle - reach, middle + reach) for unit, middle, reach in middles]
-    if len({*map(_plain, {*cells})}) != 1 or not _plain(cells[0]):
+    if len({*map(plain_word, {*cells})}) != 1 or not plain_word(cells[0]):
         return []
     if (dates := dates_of(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
@@ -124,9 +128,9 @@ def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], tabl
             found.append(_of_date(name, read or Dates(empty, empty, None, True, ())))
             continue
         if name.startswith(f"{source} = "):
-            word = _plain(name.removeprefix(f"{source} = "))
+            word = plain_word(name.removeprefix(f"{source} = "))
             same = {word, ""} if word == "nothing" else {word}
-            found.append(np.array([_plain(cell) in same for cell in cells], np.float64))
+            found.append(np.array([plain_word(cell) in same for cell in cells], np.float64))
             continue
         if source not in made:
             values = numbers_of(cells, least=0)
@@ -264,6 +268,7 @@ def _title(text: str) -> str:
     return "".join(letter for letter in text.casefold() if letter.isalnum()) or text
 
 
-def _plain(cell: str) -> str:
+def plain_word(cell: str) -> str:
+    """In the form in which words are compared; "" for a missing one."""
     word = " ".join(cell.casefold().split()).rstrip(".")
     return "" if word in MISSING else word

@@ -19,6 +19,7 @@ from gossip.protocol.interface.messages import (
     DIGEST_BYTES,
     PIECE_BYTES,
     SHARED_BYTES_MAX,
+    SHARED_MAX,
     Header,
     PayloadKind,
     SharedList,
@@ -44,13 +45,20 @@ class _Arriving:
 class SharedSamples:
     """The parcels that this node has, and the one that it is getting."""
 
-    def __init__(self, here: Iterable[bytes], incarnation: int) -> None:
-        """here: parcels to begin with, such as this node's own."""
+    def __init__(self, here: Iterable[bytes], incarnation: int, is_private: bool = False) -> None:
+        """here: parcels to begin with, such as this node's own. is_private: the first holds its class sums."""
         self._incarnation = incarnation
         self._here = {digest_of(parcel): parcel for parcel in here}
         self._sizes: dict[bytes, int] = {digest: len(parcel) for digest, parcel in self._here.items()}
         self._sources: dict[bytes, dict[bytes, None]] = {}  # of missing parcels: who has them, whom to ask first
         self._arriving: _Arriving | None = None
+        self._own_sums = next(iter(self._here), b"") if is_private else b""
+        self._sums: dict[bytes, bytes] = {}  # digests, by the peer that has called them its own
+
+    def class_sums(self, members: Iterable[bytes]) -> list[bytes]:
+        """Ours, and at most one parcel of each of these members, however many it has sent."""
+        digests = [self._own_sums, *map(self._sums.get, members)]
+        return [parcel for digest, parcel in sorted(self._here.items()) if digest in digests]
 
     def next_deadline(self) -> float:
         return math.inf if self._arriving is None else self._arriving.asked_at + PATIENCE_S
@@ -67,6 +75,8 @@ class SharedSamples:
         return self._ask(now)
 
     def on_list(self, peer: bytes, message: SharedList, now: float) -> list[Effect]:
+        if message.class_sums and (peer in self._sums or len(self._sums) < SHARED_MAX):
+            self._sums[peer] = message.class_sums
         for digest, size in message.parcels:
             is_known = digest in self._sizes
             if digest not in self._here and (is_known or sum(self._sizes.values()) + size <= ALL_BYTES_MAX):
@@ -122,4 +132,4 @@ class SharedSamples:
         return []
 
     def _list(self, digests: Sequence[bytes]) -> SharedList:
-        return SharedList(tuple((digest, self._sizes[digest]) for digest in digests))
+        return SharedList(tuple((digest, self._sizes[digest]) for digest in digests), self._own_sums)

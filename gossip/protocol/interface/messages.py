@@ -370,8 +370,10 @@ class SharedList:
     """Lists parcels of samples that the sender has, each with its digest and its size in bytes."""
 
     parcels: tuple[tuple[bytes, int], ...]
+    class_sums: bytes = b""  # the digest of the one that holds the sender's own noised class sums
 
     def __post_init__(self) -> None:
+        _require(len(self.class_sums) in (0, DIGEST_BYTES), "no such parcel")
         _require(len(self.parcels) <= SHARED_MAX, "too many parcels")
         for digest, size in self.parcels:
             _require(len(digest) == DIGEST_BYTES and 0 < size <= SHARED_BYTES_MAX, "no such parcel")

@@ -73,9 +73,10 @@ class Scores:
         samples = sum(each for _, each in counts)
         return sum(right for right, _ in counts) / samples if samples else None
 
-    def final(self) -> Counts:
-        """The counts of the common model. Empty unless this node has tested it too."""
-        return _summed([self._own, *(each.last.values() for _, each in self.others())]) if self._is_last else {}
+    def final(self, unsent: Counts | None = None) -> Counts:
+        """The counts of the common model. Empty unless this node has tested it too. unsent: in place of our own."""
+        own = [(label, *counts) for label, counts in unsent.items()] if unsent else self._own
+        return _summed([own, *(each.last.values() for _, each in self.others())]) if self._is_last else {}
 
     def missing(self) -> Counts:
         """The latest counts of other members' samples that are not in `final`: they left, crashed or were too late."""

@@ -1,0 +1,99 @@
+"""The ranges and words of a table's columns, from noised histograms, for the first member of a swarm.
+
+The names of the columns are public, and so is which of them hold numbers and dates. Words are not known in advance, so
+only those whose noised count passes a threshold are kept (Wilkins et al., "Exact Privacy Analysis of the Gaussian
+Sparse Histogram Mechanism", arXiv:2202.01100).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from gossip.data.recipes import COLUMN_CHARS_MAX
+from gossip.data.sources.dates import dates_of
+from gossip.data.sources.features import (
+    MISSING_SHARE,
+    WORDS_MOST,
+    date_names,
+    of_new_rows,
+    plain_word,
+    with_decimal_mark,
+)
+from gossip.data.sources.scaling import Column
+from gossip.data.sources.source import Source
+from gossip.privacy.gaussian import Floats, Mechanism
+
+POWERS = 4.0 ** np.arange(-15, 23)
+EDGES = np.concatenate([-POWERS[::-1], POWERS])  # of the first histogram; its middle bin holds the zeros
+MAGNITUDE_SHARE, NARROWINGS, BINS = 0.6, 2, 8
+FILLED_SHARE = 0.01  # of the rows, in a bin that belongs to the range
+KEPT_SHARE = 0.85  # of the rows must stay in a narrower range
+LONG_TAIL_FROM = 5  # bins on one side of 0
+
+
+def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple[Column, ...]:
+    """The features of a table with their ranges. delta: for all words together. Spends the whole mechanism."""
+    assert source.cells is not None
+    cells, names = with_decimal_mark(source.columns, source.cells()), {name for name, _, _ in source.columns}
+    found: list[Column] = []
+    for title, texts in cells.items():
+        part = mechanism.part(1 / len(cells))
+        if title in names:
+            found += _of_numbers(title, of_new_rows([title], cells, "the table")[:, 0], part)
+        elif dates := dates_of(texts):
+            days, month, weekday, hour = date_names(title, dates)
+            found += [
+                _of_numbers(days, dates.days, part)[0],
+                (month, 1.0, 12.0),
+                (weekday, 1.0, 7.0),
+                (hour, 0.0, 24.0),
+            ]
+        else:
+            found += _of_words(title, texts, part, delta / len(cells))
+    return tuple(each for each in found if len(each[0]) <= COLUMN_CHARS_MAX)
+
+
+def _of_words(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
+    """In lower case: a spelling may be a single row's."""
+    words, counts = zip(*Counter(plain_word(cell) or "nothing" for cell in cells).most_common(), strict=True)
+    frequent = sorted(zip(mechanism.noised(counts), words, strict=True), reverse=True)[:WORDS_MOST]
+    return sorted((f"{title} = {word}", 0.0, 1.0) for count, word in frequent if count > mechanism.threshold(delta))
+
+
+def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
+    """One histogram finds the orders of magnitude, and further ones narrow the range. values: NaN where missing."""
+    bins = np.where(np.isnan(values), len(EDGES) - 1, np.searchsorted(EDGES[1:-1], values))
+    counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
+    deviation, zero = mechanism.deviation(1.0, MAGNITUDE_SHARE), len(POWERS) - 1
+    is_filled = counts > 4 * deviation
+    rows = counts[is_filled].sum()
+    has_gaps = is_filled[-1] and counts[-1] > MISSING_SHARE * rows
+    missing = [(f"{title} is missing", 0.0, 1.0)] if has_gaps else []
+    has_zeros, is_filled[[zero, -1]] = bool(is_filled[zero]), False
+    is_filled |= (np.roll(is_filled, 1) | np.roll(is_filled, -1)) & (counts > 2 * deviation)
+    filled = np.flatnonzero((is_filled & (counts > FILLED_SHARE * rows))[:-1])
+    if not len(filled):
+        return [(title, 0.0, 1.0), *missing]
+    low, high = float(EDGES[filled[0]]), float(EDGES[filled[-1] + 1])
+    for _ in range(NARROWINGS):
+        low, high = _narrower(values[values != 0], low, high, mechanism.part((1 - MAGNITUDE_SHARE) / NARROWINGS))
+    if has_zeros:
+        low, high = min(low, 0.0), max(high, 0.0)
+    found = [(title, low, high)]
+    if np.ptp(np.abs(filled - zero)) + 1 >= LONG_TAIL_FROM:
+        unit = float(f"{np.abs(EDGES[filled]).min():.1g}")
+        found.append((f"asinh({title} / {unit:g})", math.asinh(low / unit), math.asinh(high / unit)))
+    return found + missing
+
+
+def _narrower(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
+    exact, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
+    counts = mechanism.noised(exact)
+    filled = np.flatnonzero(counts > max(1.5 * mechanism.deviation(), FILLED_SHARE * counts.sum()))
+    if not len(filled) or counts[filled].sum() < max(KEPT_SHARE * counts.sum(), BINS * mechanism.deviation()):
+        return low, high
+    return float(edges[filled[0]]), float(edges[filled[-1] + 1])

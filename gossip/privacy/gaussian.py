@@ -1,0 +1,133 @@
+"""The Gaussian mechanism and its accountant. Two data sets are neighbours if one has one sample more.
+
+A query of L2 sensitivity s with noise of deviation s / mu is mu-GDP. Queries compose exactly, also adaptive ones: their
+mu**2 add up (Dong, Roth and Su, "Gaussian Differential Privacy", arXiv:1905.02383, corollaries 2.13 and 3.3).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from secrets import token_bytes
+from statistics import NormalDist
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from gossip.errors import InvariantError, SpecError
+
+DELTA = 1e-6
+EPSILON_MIN, EPSILON_MAX, DELTA_MIN, DELTA_MAX = 0.001, 500.0, 1e-20, 0.01
+WORDS_DELTA_SHARE = 0.1  # of delta: the chance that a word of a single row passes `threshold`
+GRID = 1024  # results are rounded to this part of the deviation: low bits can reveal the input (Mironov 2012)
+
+Floats = NDArray[np.float64]
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """What one release may spend. total: the epsilon that all releases of these data may reach. Raises SpecError."""
+
+    epsilon: float
+    delta: float = DELTA
+    total: float | None = None
+
+    def __post_init__(self) -> None:
+        if not EPSILON_MIN <= self.epsilon <= EPSILON_MAX:
+            raise SpecError(
+                f"--epsilon {self.epsilon:g}: expected a positive number from {EPSILON_MIN:g} to {EPSILON_MAX:g}, "
+                "such as 8; a smaller one is more private"
+            )
+        if not DELTA_MIN <= self.delta <= DELTA_MAX:
+            raise SpecError(
+                f"--delta {self.delta:g}: expected a probability from {DELTA_MIN:g} to {DELTA_MAX:g}, well below 1 / "
+                f"the number of samples; leave it out for {DELTA:g}"
+            )
+        if self.total is not None and not self.epsilon <= self.total < math.inf:
+            raise SpecError(f"--total-epsilon {self.total:g}: expected a number from --epsilon {self.epsilon:g} up")
+
+    @property
+    def words_delta(self) -> float:
+        return WORDS_DELTA_SHARE * self.delta
+
+    @property
+    def mu(self) -> float:
+        """1 / the deviation of the noise, if one query of sensitivity 1 takes the whole budget."""
+        return 1 / _least(lambda sigma: delta_of(1 / sigma, self.epsilon) <= self.delta - self.words_delta)
+
+
+def delta_of(mu: float, epsilon: float) -> float:
+    """The least delta of a mu-GDP mechanism at this epsilon (Balle and Wang, arXiv:1805.06530, theorem 8)."""
+    first, second = (math.erfc((epsilon / mu + half) / math.sqrt(2)) / 2 for half in (-mu / 2, mu / 2))
+    return first - math.exp(epsilon + math.log(second)) if second else first
+
+
+def epsilon_of(mu: float, delta: float) -> float:
+    """The least epsilon of a mu-GDP mechanism at this delta."""
+    return _least(lambda epsilon: delta_of(mu, epsilon) <= delta)
+
+
+def _least(holds: Callable[[float], bool]) -> float:
+    low, high = 1e-9, 1e9
+    for _ in range(60):
+        middle = math.sqrt(low * high)
+        low, high = (low, middle) if holds(middle) else (middle, high)
+    return high
+
+
+def standard_normal(shape: tuple[int, ...]) -> Floats:
+    """From the operating system's secure generator, by the Box-Muller transform."""
+    bits = np.frombuffer(token_bytes(16 * math.prod(shape)), np.uint64).reshape(2, -1)
+    length, angle = (bits + 0.5) / 2.0**64
+    return np.reshape(np.sqrt(-2 * np.log(length)) * np.cos(2 * np.pi * angle), shape)
+
+
+class Mechanism:
+    """Answers queries until its budget is spent. A share is a part of mu**2, from 0 to 1."""
+
+    def __init__(self, mu: float) -> None:
+        self.mu, self.left = mu, 1.0
+
+    def deviation(self, sensitivity: float = 1.0, share: float = 1.0) -> float:
+        return sensitivity / (self.mu * math.sqrt(share))
+
+    def part(self, share: float) -> Mechanism:
+        """Spend this share on a mechanism of its own."""
+        self.left -= share
+        if self.left < -1e-9:
+            raise InvariantError("the privacy budget is overspent")
+        return type(self)(self.mu * math.sqrt(share))
+
+    def noised(self, values: ArrayLike, sensitivity: float = 1.0, share: float = 1.0) -> Floats:
+        """sensitivity: the largest L2 distance by which one sample can move all values together."""
+        deviation, exact = self.part(share).deviation(sensitivity), np.asarray(values, np.float64)
+        return np.rint((exact / deviation + standard_normal(exact.shape)) * GRID) * (deviation / GRID)
+
+    def threshold(self, delta: float) -> float:
+        """A count of 1 that is noised with the whole budget exceeds this with probability delta."""
+        return 1 + self.deviation() * (1 / GRID - NormalDist().inv_cdf(delta))
+
+
+def clipped(rows: Floats, radius: float) -> Floats:
+    """float64[n, d], with longer rows scaled to this L2 norm."""
+    return rows / np.maximum(1.0, np.linalg.norm(rows, axis=1, keepdims=True) / radius)
+
+
+def sums_by(groups: NDArray[np.intp], rows: Floats, count: int) -> Floats:
+    """float64[count, d]: the sum of each group's rows. groups: int[n]. rows: float64[n, d]."""
+    sums = np.zeros((count, rows.shape[1]))
+    np.add.at(sums, groups, rows)
+    return sums
+
+
+def class_counts(labels: NDArray[np.intp], classes: int, mechanism: Mechanism) -> Floats:
+    """Noised counts, float64[classes]: 0 for a class that the member seems not to hold, else at least 1.
+
+    All of the swarm's classes are counted, since a single sample may decide whether a member holds one.
+    """
+    counts, doubt = mechanism.noised(np.bincount(labels, minlength=classes)), 2 * mechanism.deviation()
+    is_small = counts < doubt
+    if is_small.all() or counts[is_small].sum() > doubt * math.sqrt(is_small.sum()):  # small, but not empty
+        return np.maximum(counts, 1.0)
+    return np.where(is_small, 0.0, np.maximum(counts, 1.0))

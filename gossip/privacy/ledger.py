@@ -1,0 +1,145 @@
+"""Keeps every release of this user, so that it can be used again, and no data spend their budget twice unnoticed.
+
+The files are not in the cache, which people delete. They hold hashes of the real samples, so they are private too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from gossip.data.sources.features import plain_word
+from gossip.data.sources.numerals import numbers_of
+from gossip.data.sources.scaling import Column
+from gossip.data.sources.source import Source
+from gossip.errors import DataError, cause
+from gossip.privacy.gaussian import Budget, epsilon_of
+from gossip.util.atomic_files import write_atomically
+from gossip.util.locks import Lock
+
+VARIED_FROM = 20  # different values, from which a column with its labels identifies a table
+BY_CHANCE = 4  # two tables may have so many equal rows, and as many again for each row that one of them repeats
+
+
+class Fingerprint(msgspec.Struct, frozen=True):
+    """Hashes by which data are recognised under other names, in another order, or in part."""
+
+    whole: bytes  # of all samples with their labels, and of what else decides a release
+    marks: frozenset[bytes]  # of the path, and of whole columns: one equal mark means the same cases
+    samples: frozenset[bytes]
+    by_chance: int  # how many of these other data may have too, without being about the same cases
+
+    def overlaps(self, other: Fingerprint) -> bool:
+        if self.samples == other.samples or self.marks & other.marks:
+            return True
+        return len(self.samples & other.samples) > max(self.by_chance, other.by_chance)
+
+
+class Release(msgspec.Struct, frozen=True, kw_only=True):
+    """Synthetic samples, and what they have cost. features: little-endian float32[len(labels), d]."""
+
+    format: Literal[1] = 1
+    data: Fingerprint
+    budget: Budget
+    columns: tuple[Column, ...]
+    has_own_columns: bool  # they were released too, and are not another member's
+    features: bytes
+    labels: list[str]
+
+
+def fingerprint_of(source: Source, path: str) -> Fingerprint:
+    """source: a table with its cells, or photos."""
+    marks = {_hash(path)} if path else set()
+    if source.cells is None:
+        kind = [source.photos.backbone_sha256 if source.photos else ""]
+        exact = samples = [_of_photo(source, number) for number in range(len(source.items))]
+        by_chance = 0
+    else:
+        cells = {title: _plain(texts) for title, texts in source.cells().items()}
+        kind = sorted(cells)
+        exact = [_hash(row) for row in zip(*(cells[title] for title in kind), strict=True)]
+        labels = _plain([item.label for item in source.items])
+        rows = zip(*cells.values(), labels, strict=True)
+        samples = [_hash(sorted(row)) for row in rows]  # whichever column is the label
+        marks |= {
+            _hash(sorted(zip(each, labels, strict=True))) for each in cells.values() if len({*each}) >= VARIED_FROM
+        }
+        by_chance = BY_CHANCE * (1 + sum(count > 1 for count in Counter(samples).values()))
+    labelled = sorted(
+        (each, item.label, bool(item.is_held_out)) for each, item in zip(exact, source.items, strict=True)
+    )
+    return Fingerprint(_hash((kind, labelled)), frozenset(marks), frozenset(samples) - {b""}, by_chance)
+
+
+def _of_photo(source: Source, number: int) -> bytes:
+    try:
+        return hashlib.sha256(source.reader.content(number)).digest()[:8]
+    except DataError:  # it is left out, and named when the data are prepared
+        return b""
+
+
+def _plain(cells: Sequence[str]) -> list[str]:
+    numbers = numbers_of(cells)
+    return [*map(plain_word, cells)] if numbers is None else [f"{number:.10g}" for number in numbers.tolist()]
+
+
+def _hash(value: object) -> bytes:
+    return hashlib.sha256(ascii(value).encode()).digest()[:8]
+
+
+def total_of(budgets: Sequence[Budget]) -> tuple[float, float]:
+    """(epsilon, delta) for a sample that is in all of these releases. Epsilon is rounded up to three digits."""
+    if len(budgets) == 1:
+        return budgets[0].epsilon, budgets[0].delta
+    of_words = sum(each.words_delta for each in budgets)
+    delta = max(2 * of_words, *(each.delta for each in budgets))
+    epsilon = epsilon_of(math.hypot(*(each.mu for each in budgets)), delta - of_words)
+    scale = 10.0 ** (2 - math.floor(math.log10(epsilon)))
+    return math.ceil(epsilon * scale) / scale, delta
+
+
+def ledger_folder() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip", "privacy")
+
+
+@contextlib.contextmanager
+def locked() -> Iterator[None]:
+    """Hold this from reading the releases until a new one is recorded. Raises DataError."""
+    folder = ledger_folder()
+    try:
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        lock = Lock(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), wait=True)
+        try:
+            yield
+        finally:
+            lock.release()
+    except OSError as error:
+        raise DataError(
+            f"{folder}: the privacy budget cannot be recorded ({cause(error)}), so nothing is released; make the "
+            "folder writable"
+        ) from error
+
+
+def releases() -> Iterator[Release]:
+    """All that were recorded. Raises DataError."""
+    for path in sorted(ledger_folder().glob("*.release")):
+        try:
+            yield msgspec.msgpack.decode(path.read_bytes(), type=Release)
+        except msgspec.DecodeError as error:
+            raise DataError(
+                f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
+                "delete it and count its epsilon yourself"
+            ) from error
+
+
+def record(release: Release) -> None:
+    content = msgspec.msgpack.encode(release)
+    write_atomically(ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release", content, mode=0o600)

@@ -1,0 +1,156 @@
+"""Prepares the synthetic samples of a private member as a data set of their own, which is all that its node reads.
+
+A file beside them states the guarantee, and where the real held-out samples are. Those are read only to test a
+finished model, for this machine's user.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from gossip.data.recipes import Recipe
+from gossip.data.sources.differences import unused
+from gossip.data.sources.preparing import ImageOptions
+from gossip.data.sources.source import Item, Pixels, Source
+from gossip.data.store import Dataset, cache_folder, load_dataset
+from gossip.errors import DataError, SpecError, cause
+from gossip.privacy.class_sums import around
+from gossip.privacy.gaussian import DELTA, Budget
+from gossip.privacy.ledger import Release
+from gossip.privacy.release import in_columns, released, with_split
+from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared
+from gossip.util.atomic_files import write_atomically
+
+GUARANTEE = "privacy.json"
+AGAIN = "start again with the same DATA and --epsilon, which spends nothing"
+HELD_OUT_PHOTOS, HELD_OUT_ROWS = 100, 1_000  # synthetic ones, by which a node sees that training has converged
+
+
+@dataclass(frozen=True, slots=True)
+class Guarantee:
+    """epsilon, delta: of all releases of these data. real: the name of their own prepared set, in the cache."""
+
+    epsilon: float
+    delta: float
+    real: str
+
+    @property
+    def prepared(self) -> Prepared:
+        """Raises GossipError."""
+        if not is_prepared(folder := cache_folder() / self.real):
+            raise DataError(f"{folder}: the real samples are gone from the cache; {AGAIN}")
+        return open_prepared(folder)
+
+    def held_out(self) -> Dataset:
+        """The real samples to test with. Nothing that follows from them may be sent. Raises GossipError."""
+        prepared = self.prepared
+        return load_dataset(prepared.recipe, str(prepared.folder), parts=("test",))
+
+    def as_json(self) -> dict[str, float]:
+        return {"epsilon": self.epsilon, "delta": self.delta}
+
+    def lines(self) -> list[str]:
+        """For the user."""
+        sample, public = ("row", " and columns, and each column's type") if self.prepared.is_table else ("photo", "")
+        return [
+            f"privacy: the model and all that is sent are differentially private for each {sample}, with epsilon "
+            f"{self.epsilon:g} and delta {self.delta:g}, even if all other members collude",
+            f"taken as public: the names of the classes{public}",
+            "training uses synthetic samples, and so do accuracies on the way; the final one is of your real held-out "
+            "samples, and is not sent",
+        ]
+
+
+def budget_of(epsilon: float | None, delta: float | None, total: float | None, share: str = "") -> Budget | None:
+    """From the options, which are None unless given. Raises SpecError."""
+    if epsilon is None:
+        if delta is not None or total is not None:
+            raise SpecError("--delta and --total-epsilon give no privacy by themselves; add --epsilon, such as 8")
+        return None
+    if share:
+        raise SpecError(f"--share {share} sends real samples, which --epsilon rules out; leave one of them out")
+    return Budget(epsilon, DELTA if delta is None else delta, total)
+
+
+def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
+    """None unless this machine has made the recipe's samples from private data. Raises DataError."""
+    path = (Path(data_dir) if recipe.is_own else cache_folder() / recipe.name) / GUARANTEE
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Guarantee)
+    except OSError:
+        return None
+    except msgspec.DecodeError as error:
+        raise DataError(f"{path}: damaged; {AGAIN}") from error
+
+
+def real_data(recipe: Recipe, data_dir: str) -> tuple[Recipe, str]:
+    """The recipe and folder with which to test a model: those given, unless their samples are synthetic."""
+    guarantee = guarantee_of(recipe, data_dir)
+    return (guarantee.prepared.recipe, str(guarantee.prepared.folder)) if guarantee else (recipe, data_dir)
+
+
+def no_private_method(what: str) -> SpecError:
+    return SpecError(
+        f"--epsilon: there is no private method for {what}; expected a table, or photos with a "
+        "backbone (--backbone). For other models use Opacus with gossip.torch.join"
+    )
+
+
+def synthetic_set(
+    source: Source,
+    classes: Sequence[str],
+    budget: Budget,
+    path: str,
+    prepare: Callable[[Source, bytes], Prepared],
+    say: Callable[[str], object],
+    *,
+    begins: bool,
+) -> Prepared:
+    """Release the data, as `released` does, and prepare the result. Raises GossipError.
+
+    prepare: prepares the real data, given what to add to their mark.
+    """
+    if not (source.photos or source.cells) or source.dtype != "float32":
+        raise no_private_method("a model that learns from pixels")
+    real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
+    release, total = released(source, classes, budget, path, say, begins=begins)
+    if lost := sorted({*source.classes} - {*release.labels}):
+        say(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost)}")
+    if begins and source.cells:
+        source.odd.forget_features()
+        source.odd.add(
+            "columns without a word that is frequent enough to be released, left out",
+            *unused(release.columns, source.cells()),
+        )
+        source = in_columns(source, release.columns)
+    real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
+    # The folder's name becomes the experiment's, so it follows from the release alone.
+    mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label))
+    name = "photos" if source.photos else "table"
+    work = Preparation(_as_source(release, source, classes), name, mark, ImageOptions(), classes=classes)
+    prepared = work.finished() or work.run()
+    try:
+        write_atomically(prepared.folder / GUARANTEE, msgspec.json.encode(Guarantee(*total, real.folder.name)))
+    except OSError as error:
+        raise DataError(f"{prepared.folder / GUARANTEE}: cannot be written ({cause(error)})") from error
+    return prepared
+
+
+def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
+    """real: gives only the label's column and the backbone."""
+    features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
+    kept = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
+    features, photos, trained = features[kept], real.photos, len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
+    if photos:
+        tests, origins = around((features, kept), HELD_OUT_PHOTOS, np.random.default_rng(0))
+        features, kept, trained = np.concatenate([features, tests]), np.concatenate([kept, origins]), len(kept)
+        photos = photos._replace(reader=Pixels(np.zeros((len(kept), 1, 1, 3), np.uint8)))
+    items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= trained) for n, origin in enumerate(kept)]
+    reader = Pixels(features.astype(np.float32)[:, None, :, None])
+    return Source(items, reader, columns=release.columns, label=real.label, dtype="float32", photos=photos)

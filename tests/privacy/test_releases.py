@@ -1,0 +1,122 @@
+"""What is released, and that no data spend their budget twice unnoticed."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossip.data.store import load_dataset
+from gossip.errors import DataError
+from gossip.privacy import ledger
+from gossip.privacy.gaussian import Budget
+from gossip.privacy.head import head_from_sums
+from gossip.protocol.chunks.shared_samples import SharedSamples, digest_of
+from gossip.protocol.interface.messages import SharedList
+from gossip.spec.members_data import Own, begin_with, first_data, in_form
+from gossip.spec.private_data import guarantee_of
+from gossip.training.building import lone_trainer, model_of
+from tests.backbones.tiny_backbone import write_photos
+from tests.privacy.patients import write_patients
+
+BUDGET = Budget(8)
+
+
+def epsilon_after(path: Path, budget: Budget = BUDGET, label: str = "") -> float:
+    prepared = first_data(Own(data=path, budget=budget, label=label))
+    return guarantee_of(prepared.recipe, prepared.folder).epsilon
+
+
+def test_synthetic_rows_teach_the_real_ones() -> None:
+    path = write_patients("t.csv", 1500, more="\n".join(["50,37,Isolation,2026-01-10,ill"] * 6))
+    experiment = begin_with(Own(data=path, budget=BUDGET))
+    ranges = {name: (low, high) for name, low, high in experiment.recipe.columns}
+    assert [name for name in ranges if "ward" in name] == ["ward = north", "ward = south"]
+    assert ranges["fever"] == pytest.approx((36, 40), abs=1)
+    assert "age is missing" in ranges
+    data = load_dataset(experiment.recipe, experiment.node.data_dir)
+    trainer = lone_trainer(experiment, data, np.arange(len(data.train_labels)))
+    trainer.set_progress(0.0, 1 / 500)
+    for _ in range(500):
+        trainer.step()
+    real = guarantee_of(experiment.recipe, experiment.node.data_dir).held_out()
+    assert trainer.model.evaluate(trainer.x, real.test_images, real.test_labels).accuracy > 0.9
+
+
+def test_a_table_is_released_once_whatever_its_name_order_and_separator() -> None:
+    own = Own(data=write_patients("t.csv"), budget=BUDGET)
+    experiment = begin_with(own)
+    assert str(in_form(own, experiment.recipe).folder) == experiment.node.data_dir
+    head, *rows = own.data.read_text().splitlines()
+    Path("copy.csv").write_text("\r\n".join(";".join(line.split(",")[::-1]) for line in [head, *rows[::-1]]))
+    shutil.rmtree("cache")
+    assert begin_with(Own(data=Path("copy.csv"), budget=BUDGET)).hash == experiment.hash
+    assert len([*ledger.releases()]) == 1
+
+
+def test_photos_are_released_once_for_swarms_with_other_classes() -> None:
+    own = Own(data=write_photos(Path("p")), budget=BUDGET)
+    assert "amber" in begin_with(own, ["amber"]).recipe.classes
+    assert epsilon_after(shutil.copytree(own.data, Path("copy"))) == 8
+    assert len([*ledger.releases()]) == 1
+
+
+def test_another_release_needs_its_total_to_be_allowed() -> None:
+    assert epsilon_after(write_patients("t.csv")) == epsilon_after(write_patients("others.csv", seed=1)) == 8
+    Path("narrow.csv").write_text("\n".join(line.partition(",")[2] for line in Path("t.csv").read_text().splitlines()))
+    part, narrow, copy = write_patients("part.csv", 100), Path("narrow.csv"), write_patients("copy.csv")
+    for given in ((part,), (narrow,), (part, Budget(8, total=12)), (copy, BUDGET, "ward"), (copy, Budget(2))):
+        with pytest.raises(DataError, match=r"epsilon 8 is spent.*add --total-epsilon (12\.2|8\.4\d)$"):
+            epsilon_after(*given)
+    assert epsilon_after(part, Budget(8, total=12.2)) == epsilon_after(Path("t.csv")) == 12.2
+
+
+def test_one_photo_in_common_is_noticed() -> None:
+    epsilon_after(write_photos(Path("p")))
+    shutil.copy("p/red/0-0.jpg", write_photos(Path("q"), seed=1) / "blue")
+    with pytest.raises(DataError, match="--total-epsilon"):
+        epsilon_after(Path("q"))
+
+
+def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
+    epsilon_after(write_photos(Path("p")))
+    (file,) = ledger.ledger_folder().glob("*.release")
+    assert file.stat().st_mode & 0o077 == 0
+    file.write_bytes(file.read_bytes()[:100])
+    with pytest.raises(DataError, match="budget is unknown"):
+        epsilon_after(Path("p"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(file))
+    with pytest.raises(DataError, match="nothing is released"):
+        epsilon_after(Path("p"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "count", "epsilon", "warnings"),
+    [("photos", 30, 8, 0), ("photos", 3, 0.001, 1), ("table", 1000, 8, 0), ("table", 12, 0.01, 1), ("table", 60, 8, 1)],
+)
+def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, epsilon: float, warnings: int) -> None:
+    path, said = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count), []
+    begin_with(Own(data=path, budget=Budget(epsilon), say=lambda line: said.append((line, [*ledger.releases()]))))
+    assert [made for line, made in said if "points of accuracy" in line] == [[]] * warnings
+
+
+def test_one_bad_member_does_not_decide_the_head() -> None:
+    experiment = begin_with(Own(data=write_photos(Path("p"))))
+    model, recipe = model_of(experiment), experiment.recipe
+    means, labels = np.eye(3, 24, dtype="<f4"), np.arange(3, dtype="<u2")
+    honest = [means[n].tobytes() + labels[n].tobytes() for n in range(3)]
+    false = (60 * means).tobytes() + np.roll(labels, 1).tobytes()
+    good = head_from_sums(model, recipe, model.init(0), [*honest, false], 4)
+    assert model.evaluate(good, means.reshape(3, *recipe.shape), labels).accuracy == 1
+    assert head_from_sums(model, recipe, good, honest, 4) is None, "a sound trained head stays"
+    assert head_from_sums(model, recipe, -good, [*honest, b"x"], 4) is not None
+    assert head_from_sums(model, recipe, good, [false], 2) is None
+
+
+def test_a_member_has_one_parcel_of_sums() -> None:
+    shared = SharedSamples([b"ours", b"first", b"second"], 0, is_private=True)
+    for peer, parcel in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
+        shared.on_list(peer, SharedList((), digest_of(parcel)), 0.0)
+    assert sorted(shared.class_sums([b"a", b"b"])) == [b"ours", b"second"]
