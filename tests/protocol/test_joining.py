@@ -112,6 +112,14 @@ def test_two_donors_are_asked_at_once_each_for_a_window(joiner: Joiner) -> None:
     assert len(set(requests)) == 2 * WINDOW
 
 
+def test_a_donors_first_fragment_is_awaited_only_as_long_as_those_of_others(joiner: Joiner) -> None:
+    """A has sent the whole state, which grows old while B's lost copy is awaited."""
+    fill(joiner, [(A, dict(asked(joiner.on_tick(0.0, [A, B])))[A])], [A, B])
+    assert "fragment_lost" not in names(joiner.on_tick(PATIENCE_MIN_S / 2, [A, B]))
+    assert joiner.next_deadline() == PATIENCE_MIN_S
+    assert "fragment_lost" in names(joiner.on_tick(PATIENCE_MIN_S, [A, B]))
+
+
 def test_what_is_audited_comes_from_two_donors_and_the_rest_once(joiner: Joiner) -> None:
     """Which fragments those are only we know; both copies are kept beside the state."""
     requests = asked(joiner.on_tick(0.0, [A, B]))

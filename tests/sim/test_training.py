@@ -121,7 +121,7 @@ def test_two_nodes_whose_offers_meet_on_the_way_stay_together() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [4, 5])  # in both, one member falls behind in the final averaging
+@pytest.mark.parametrize("seed", [4, 5, 10])  # in each, lost fragments delay a newcomer
 def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost(seed: int) -> None:
     """Lost offers and answers cost exchanges, not the run; whoever comes late takes the state, not the time."""
     play = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))

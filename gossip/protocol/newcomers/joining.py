@@ -39,7 +39,8 @@ AUDIT_PATIENCE_S = 10.0  # longest wait for a second donor that is busy
 DOUBTS_MAX = 4  # parts that are fetched again without proof of a lie; then the state is taken as it is
 DOUBTED_S = 20.0  # until such a donor is asked again, in case the others are lost
 # Timeout for a donor's next fragment. At first a guess, for a quarter of 1 Mbit/s; then it follows the measured time
-# between its fragments, as in RFC 6298.
+# between its fragments, as in RFC 6298. Once any donor is measured, its timeout replaces the guess for the others:
+# while a newcomer waits for a lost fragment, the rest of its state grows old, until members cannot read it.
 PATIENCE_FIRST_S = 5.0
 PATIENCE_MIN_S = 1.0
 PATIENCE_MAX_S = 60.0
@@ -65,7 +66,7 @@ class _DonorRecord:
 
     asked: dict[int, float] = field(default_factory=dict)  # fragment -> time of the request, oldest first
     progress_at: float = 0.0  # when the last fragment came, or the first one was requested
-    patience_s: float = PATIENCE_FIRST_S
+    patience_s: float = 0.0  # 0 until its first fragment or timeout
     fragment_s: float = 0.0  # time between its fragments, smoothed, and its deviation
     deviation_s: float = 0.0
     rest_until: float = -math.inf
@@ -164,7 +165,7 @@ class Joiner:
     def next_deadline(self) -> float:
         if self.is_done:
             return math.inf
-        silences = [record.progress_at + record.patience_s for record in self._donor_records.values() if record.asked]
+        silences = [each.progress_at + self._patience_s(each) for each in self._donor_records.values() if each.asked]
         rests = [record.rest_until for record in self._donor_records.values() if record.rest_until > self._ticked_at]
         return min((self._ticked_at + CHECK_EVERY_S, *silences, *rests))
 
@@ -177,7 +178,7 @@ class Joiner:
         linked = list(linked)
         effects: list[Effect] = []
         for peer, record in self._donor_records.items():
-            if record.asked and record.progress_at + record.patience_s <= now:
+            if record.asked and record.progress_at + self._patience_s(record) <= now:
                 effects += self._on_timeout(peer, record, now)
         return effects + self._ask_members(now, linked) + self._check_donors(now) + self._compare_or_ask(now, linked)
 
@@ -391,9 +392,14 @@ class Joiner:
         fields = {"seconds": round(now - self._alone_since, 1), "fragments": total - self._without_copy, "of": total}
         return [Emit("no_donor", fields)]
 
+    def _patience_s(self, record: _DonorRecord) -> float:
+        """A donor's own timeout. Without one, the longest of the measured donors, and PATIENCE_FIRST_S at most."""
+        measured = (each.patience_s for each in self._donor_records.values() if each.fragment_s)
+        return record.patience_s or min(PATIENCE_FIRST_S, max(measured, default=math.inf))
+
     def _on_timeout(self, peer: bytes, record: _DonorRecord, now: float) -> list[Effect]:
         asked, record.asked = record.asked, {}
-        record.patience_s = min(PATIENCE_MAX_S, 2 * record.patience_s)
+        record.patience_s = min(PATIENCE_MAX_S, 2 * self._patience_s(record))
         record.rest(now, self._rng)
         for index in asked:
             self._accept_late(peer, index)
