@@ -4,7 +4,8 @@
     python analysis/bench/privacy.py [--only PART ...] [--seeds 1 2 3] [--epsilon 8] [--tables NAME ...]
 
     photos  ten classes of Caltech-101, drawn by the seed, with 24 photos to train on and 6 to test with. Members have
-            disjoint or the same classes; in "mixed" three of the four are private
+            disjoint or the same classes; in "mixed" three of the four are private. In "uneven", two private members
+            have 8 photos each of seven classes, and a third without privacy has all of the others
     bad     the same with four members of disjoint classes, and a fifth that attacks or releases false sums
     tables  public tables from the KEEL repository (Alcala-Fdez et al. 2011). A fifth of the rows tests the model, and
             three members divide the rest
@@ -146,7 +147,9 @@ def on_photos(part: str, data: Path, budget: Budget, seed: int, folder: Path) ->
         } | {f"{FALSE_SUMS}, private": accuracy([*disjoint, whole], [budget] * 5, FALSE_SUMS)}
     splits = {"disjoint": disjoint, "same": [member(f"same{n}", classes, n, 4) for n in range(4)]}
     kinds["mixed"] = [budget, None, budget, budget]
-    return {f"{split}, {kind}": accuracy(splits[split], kinds[kind]) for split in splits for kind in kinds}
+    small = [member("small0", classes[3:], 0, 3), member("small1", classes[3:], 1, 3), member("large", classes[:3])]
+    found = {"uneven, plain": accuracy(small, [None] * 3), "uneven, mixed": accuracy(small, [budget, budget, None])}
+    return found | {f"{split}, {kind}": accuracy(splits[split], kinds[kind]) for split in splits for kind in kinds}
 
 
 def on_table(name: str, budget: Budget, seed: int, steps: int, folder: Path) -> Figures:

@@ -45,7 +45,8 @@ def add_up(
             node["accuracy"] = real.get(node["id"])
         result |= {"accuracy_mean": fmean(real.values()), "accuracy_min": min(real.values()), **guarantee.as_json()}
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
-    result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)
+    if not guarantee:  # real samples must not choose a private model
+        result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)
     save(run, experiment, nodes, result, results.when_it_began(nodes))
     return result

@@ -121,7 +121,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             raise SpecError("--epsilon: the synthetic samples are not here; start again with DATA")
         if isinstance(data, OwnData | GivenData):
             for line in data.story(begins=past is None and ticket is None):
-                console.say(line)
+                (notify if isinstance(data, PrivateData) else console.say)(line)
             if (train := live.entry.experiment.train).early_stop_after:
                 console.say(
                     f"others have at least {train.early_stop_after} of training to join; after that the run ends when "

@@ -44,6 +44,8 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
         own = replace(own, anew=anew, known={**{name: name for name in recipe.classes}, **own.known})
     if conflicts := _conflicts(given, past, before):
         raise SpecError(f"{past.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {anew}")
+    if given.budget and own is None and [given.budget.epsilon, given.budget.delta] != past.options["budget"]:
+        raise SpecError(f"{past.run.path}: another --epsilon or --delta needs a new release; give DATA too")
     return replace(options, own=own)
 
 

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clipped, sums_by
 
 COUNTS_SHARE = 0.2
-PHOTOS_PER_SAMPLE, SAMPLES_MAX = 3, 10  # the number of a class's synthetic samples is its weight
-NORM_MAX = 3.0  # of a synthetic sample; a real one has 1, and the rest is noise
-SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class
+PHOTOS_PER_PAIR, PAIRS_MAX = 3, 8  # the number of a class's synthetic samples is its weight
+NORM_MAX = 3.0  # of a noised mean; real features have 1, and the rest is noise
+SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's length
 # Points of accuracy that a lone member with ten classes loses, by photos per class times mu.
 COSTS = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
 
@@ -26,13 +26,19 @@ Samples = tuple[Floats, NDArray[np.intp]]  # float64[n, d], and their labels
 
 
 def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Samples:
-    """Copies of each class's noised mean. Spends the whole mechanism."""
+    """Pairs of a shorter and a longer copy of each class's noised mean. Spends the whole mechanism.
+
+    Real photos reach only part of the way along a noised mean, and the shorter copy lies there. Without it, a trained
+    head gives those photos to the classes of members without noise.
+    """
     features, labels = real
     counts = class_counts(labels, classes, mechanism.part(COUNTS_SHARE))
+    noise = features.shape[1] * mechanism.deviation(1.0, mechanism.left) ** 2
     sums = mechanism.noised(sums_by(labels, clipped(features, 1.0), classes), 1.0, mechanism.left)
-    units = np.maximum(1, np.rint(counts / PHOTOS_PER_SAMPLE)).astype(np.intp)
-    copies = np.repeat(np.arange(classes), np.minimum(units, SAMPLES_MAX) * (counts > 0))
-    return clipped(sums / (PHOTOS_PER_SAMPLE * units[:, None]), NORM_MAX)[copies], copies
+    units = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)
+    copies = np.repeat(np.arange(classes), 2 * np.minimum(units, PAIRS_MAX) * (counts > 0))
+    lengths = 1 + np.resize([-1, 1], len(copies)) * noise / (noise + (SPREAD * counts[copies]) ** 2)
+    return lengths[:, None] * clipped(sums / (PHOTOS_PER_PAIR * units[:, None]), NORM_MAX)[copies], copies
 
 
 def around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
@@ -52,7 +58,7 @@ def pooled(releases: Sequence[Samples], classes: int) -> Samples:
     weights = [float(np.linalg.norm(each, axis=1).sum()) or 1.0 for each in sums]
     most = median_high(weights)
     # All sums have about the same noise, so one of far fewer photos than usual for its class counts less.
-    copies = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], SAMPLES_MAX)
+    copies = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
     usual = [median_high(np.repeat(each, each).tolist() or [1]) for each in copies.T]
     shares = np.minimum(1.0, 1.5 * copies / usual) * np.minimum(1.0, most / np.array(weights))[:, None]
     total = np.einsum("mc,mcd->cd", shares, sums)

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.data.recipes import COLUMN_CHARS_MAX
 from gossip.data.sources.dates import dates_of
@@ -46,12 +47,8 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
             found += _of_numbers(title, of_new_rows([title], cells, "the table")[:, 0], part)
         elif dates := dates_of(texts):
             days, month, weekday, hour = date_names(title, dates)
-            found += [
-                _of_numbers(days, dates.days, part)[0],
-                (month, 1.0, 12.0),
-                (weekday, 1.0, 7.0),
-                (hour, 0.0, 24.0),
-            ]
+            if of_days := _of_numbers(days, dates.days, part):
+                found += [of_days[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
         else:
             found += _of_words(title, texts, part, delta / len(cells))
     return tuple(each for each in found if len(each[0]) <= COLUMN_CHARS_MAX)
@@ -61,7 +58,8 @@ def _of_words(title: str, cells: Sequence[str], mechanism: Mechanism, delta: flo
     """In lower case: a spelling may be a single row's."""
     words, counts = zip(*Counter(plain_word(cell) or "nothing" for cell in cells).most_common(), strict=True)
     frequent = sorted(zip(mechanism.noised(counts), words, strict=True), reverse=True)[:WORDS_MOST]
-    return sorted((f"{title} = {word}", 0.0, 1.0) for count, word in frequent if count > mechanism.threshold(delta))
+    kept = sorted(word for count, word in frequent if count > mechanism.threshold(delta))
+    return [] if kept == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in kept]
 
 
 def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
@@ -69,14 +67,15 @@ def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column
     bins = np.where(np.isnan(values), len(EDGES) - 1, np.searchsorted(EDGES[1:-1], values))
     counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
     deviation, zero = mechanism.deviation(1.0, MAGNITUDE_SHARE), len(POWERS) - 1
-    is_filled = counts > 4 * deviation
+    is_filled = counts > 4.5 * deviation
     rows = counts[is_filled].sum()
     has_gaps = is_filled[-1] and counts[-1] > MISSING_SHARE * rows
     missing = [(f"{title} is missing", 0.0, 1.0)] if has_gaps else []
     has_zeros, is_filled[[zero, -1]] = bool(is_filled[zero]), False
-    is_filled |= (np.roll(is_filled, 1) | np.roll(is_filled, -1)) & (counts > 2 * deviation)
-    filled = np.flatnonzero((is_filled & (counts > FILLED_SHARE * rows))[:-1])
+    filled = _filled(counts[:-1], is_filled[:-1], deviation, rows)
     if not len(filled):
+        if has_gaps and not has_zeros:  # nearly empty: its type may be a single row's
+            return []
         return [(title, 0.0, 1.0), *missing]
     low, high = float(EDGES[filled[0]]), float(EDGES[filled[-1] + 1])
     for _ in range(NARROWINGS):
@@ -90,10 +89,16 @@ def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column
     return found + missing
 
 
+def _filled(counts: Floats, is_certain: NDArray[np.bool_], deviation: float, rows: float) -> NDArray[np.intp]:
+    """The bins of the range. Beside one that is certainly filled, less evidence will do."""
+    is_near = np.convolve(is_certain, [1, 1, 1], "same") > 0
+    return np.flatnonzero(is_near & (counts > max(1.5 * deviation, FILLED_SHARE * rows)))
+
+
 def _narrower(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
     exact, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
     counts = mechanism.noised(exact)
-    filled = np.flatnonzero(counts > max(1.5 * mechanism.deviation(), FILLED_SHARE * counts.sum()))
+    filled = _filled(counts, counts > 3 * mechanism.deviation(), mechanism.deviation(), counts.sum())
     if not len(filled) or counts[filled].sum() < max(KEPT_SHARE * counts.sum(), BINS * mechanism.deviation()):
         return low, high
     return float(edges[filled[0]]), float(edges[filled[-1] + 1])

@@ -21,9 +21,9 @@ from gossip.privacy.gaussian import Floats
 
 SHARPNESS = 16.0  # logits per unit of cosine
 NEVER = -100.0  # the bias of a class that nobody holds
-# The share of the computed head's mean margin that a trained one must have. Honest swarms have 0.7 to 0.9, and one
+# The share of the computed head's mean margin that a trained one must have. Honest swarms have about 0.9, and one
 # that a member with wrong labels has spoiled about 0.5.
-MARGIN_MIN = 0.6
+MARGIN_MIN = 0.7
 
 
 def head_from_sums(

@@ -11,6 +11,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import combinations, product
 from pathlib import Path
 from typing import Literal
 
@@ -26,6 +27,7 @@ from gossip.util.atomic_files import write_atomically
 from gossip.util.locks import Lock
 
 VARIED_FROM = 20  # different values, from which a column with its labels identifies a table
+KEY_COLUMNS, UNIQUE_SHARE = 5, 0.9
 BY_CHANCE = 4  # two tables may have so many equal rows, and as many again for each row that one of them repeats
 
 
@@ -36,9 +38,12 @@ class Fingerprint(msgspec.Struct, frozen=True):
     marks: frozenset[bytes]  # of the path, and of whole columns: one equal mark means the same cases
     samples: frozenset[bytes]
     by_chance: int  # how many of these other data may have too, without being about the same cases
+    keys: list[frozenset[bytes]]  # for some pairs of columns that tell rows apart: their values
 
     def overlaps(self, other: Fingerprint) -> bool:
         if self.samples == other.samples or self.marks & other.marks:
+            return True
+        if any(2 * len(a & b) > min(len(a), len(b)) for a, b in product(self.keys, other.keys)):
             return True
         return len(self.samples & other.samples) > max(self.by_chance, other.by_chance)
 
@@ -61,7 +66,7 @@ def fingerprint_of(source: Source, path: str) -> Fingerprint:
     if source.cells is None:
         kind = [source.photos.backbone_sha256 if source.photos else ""]
         exact = samples = [_of_photo(source, number) for number in range(len(source.items))]
-        by_chance = 0
+        by_chance, keys = 0, []
     else:
         cells = {title: _plain(texts) for title, texts in source.cells().items()}
         kind = sorted(cells)
@@ -69,14 +74,28 @@ def fingerprint_of(source: Source, path: str) -> Fingerprint:
         labels = _plain([item.label for item in source.items])
         rows = zip(*cells.values(), labels, strict=True)
         samples = [_hash(sorted(row)) for row in rows]  # whichever column is the label
-        marks |= {
-            _hash(sorted(zip(each, labels, strict=True))) for each in cells.values() if len({*each}) >= VARIED_FROM
-        }
+        varied = sorted((each for each in cells.values() if _variety(each) >= VARIED_FROM), key=_variety)
+        marks |= {_hash(sorted(zip(each, labels, strict=True))) for each in varied}
+        pairs = (zip(*two, strict=True) for two in combinations(varied[-KEY_COLUMNS:], 2))
+        keys = [frozenset(_hash(sorted(values)) for values in pair) for pair in pairs]
+        keys = [each for each in keys if len(each) >= UNIQUE_SHARE * len(labels)]
         by_chance = BY_CHANCE * (1 + sum(count > 1 for count in Counter(samples).values()))
     labelled = sorted(
         (each, item.label, bool(item.is_held_out)) for each, item in zip(exact, source.items, strict=True)
     )
-    return Fingerprint(_hash((kind, labelled)), frozenset(marks), frozenset(samples) - {b""}, by_chance)
+    return Fingerprint(_hash((kind, labelled)), frozenset(marks), frozenset(samples) - {b""}, by_chance, keys)
+
+
+def _variety(cells: Sequence[str]) -> int:
+    """The number of different values; 0 if one of them fills a quarter of the column."""
+    counts = Counter(cells)
+    return len(counts) if 4 * max(counts.values()) < len(cells) else 0
+
+
+def was_released(path: str) -> bool:
+    with contextlib.suppress(DataError, OSError, RuntimeError):  # the last: there is no home folder
+        return any(_hash(path) in each.data.marks for each in releases())
+    return False
 
 
 def _of_photo(source: Source, number: int) -> bytes:

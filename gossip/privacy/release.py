@@ -7,6 +7,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
+import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -24,7 +26,7 @@ from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
 
 COLUMNS_SHARE = 0.2
-WARNED_FROM = 5.0  # points of accuracy
+WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
 FEATURES_MAX, COVARIANCES_MAX = 1_024, 30_000_000  # of a table; the latter is classes times features squared
 
 
@@ -52,7 +54,7 @@ def released(
                 f"{path or 'the data'}: epsilon {ledger.total_of(spent)[0]:g} is spent on these data, or on some of "
                 "them. That release cannot be used again, since the samples, their classes, the swarm's columns, the "
                 f"backbone or the budget differ. Another one would bring the total to {total[0]:g}; to allow it, add "
-                f"--total-epsilon {total[0]:g}"
+                f"--epsilon {budget.epsilon:g} --total-epsilon {total[0]:g}"
             )
         if equal := {row for each in related if each not in earlier for row in data.samples & each.data.samples}:
             say(
@@ -100,7 +102,7 @@ def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
 
 
 def with_split(source: Source) -> Source:
-    """Holds out a fifth of the samples, unless the source has a test part. No sample changes the side of another."""
+    """Holds out a fifth of the samples, each by its own content. A given split stays: that there is one is public."""
     if len({bool(item.is_held_out) for item in source.items}) > 1:
         return source
     items, seen, reader = [], Counter[tuple[bytes, str]](), source.reader
@@ -133,16 +135,20 @@ def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
 
 def _warn(source: Source, classes: int, budget: Budget, say: Callable[[str], object]) -> None:
     count, mu = len(source.items), (1 - HELD_OUT) * budget.mu
+    counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
-        cost = class_sums.expected_cost([*Counter(item.label for item in source.items).values()], mu)
+        cost = class_sums.expected_cost(counts, mu)
     else:
-        cost = rows.expected_cost(count, len(source.columns), classes, mu)
+        cost = rows.expected_cost(counts, len(source.columns), classes, mu)
     if cost >= WARNED_FROM:
         say(
             f"warning: {count:,} samples are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
             f"roughly {cost:.0f} points of accuracy. More samples, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
+        if sys.stdout.isatty():
+            say(f"the release follows in {WARNING_S} s; until then, Ctrl-C spends nothing")
+            time.sleep(WARNING_S)
     if budget.delta * count >= 1:
         say(
             f"warning: --delta {budget.delta:g} promises little for {count:,} samples; choose one below {1 / count:.1g}"

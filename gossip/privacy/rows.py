@@ -8,7 +8,7 @@ and noise (Abadi et al., "Deep Learning with Differential Privacy", arXiv:1607.0
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import median_low
 
 import numpy as np
@@ -25,7 +25,7 @@ HIDDEN, INPUT_NORM, MOMENTUM, AVERAGING = 32, 3.0, 0.8, 0.1
 PRETRAINING_STEPS, PRETRAINING_RATE = 150, 0.3
 STEPS, RATE_MAX = 100, 1.0
 NOISE_PER_STEP = 0.012  # sets the learning rate: the deviation by which one step's noise moves a weight
-COST = 400  # points of accuracy, times rows and mu, divided by the square root of features times classes
+COST = 500  # points of accuracy, times rows and mu, divided by the square root of features times classes
 
 
 def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np.random.Generator) -> Samples:
@@ -45,8 +45,9 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
     return drawn, held[drawn_labels]
 
 
-def expected_cost(rows: int, features: int, classes: int, mu: float) -> float:
-    """Roughly, in points of accuracy."""
+def expected_cost(counts: Sequence[int], features: int, classes: int, mu: float) -> float:
+    """Roughly, in points of accuracy. counts: rows of each class; a large class does not make up for small ones."""
+    rows = int(np.minimum(counts, median_low(counts)).sum())
     cost, most = COST * math.sqrt(features * classes) / (rows * mu), 100 * (1 - 1 / classes)
     return cost * most / (cost + most)
 
@@ -60,7 +61,8 @@ class Network:
         self._first = self._x[: len(first)].reshape(-1, HIDDEN)
         self._second = self._x[len(first) :].reshape(HIDDEN + 1, -1)
         is_skewed = needs_weights(counts.astype(int).tolist())
-        self._weights = np.minimum(1.0, median_low(counts) / counts) if is_skewed else np.ones(len(counts))
+        # At most 1, for the sensitivity. Full balancing would leave too little beside the noise.
+        self._weights = np.minimum(1.0, median_low(counts) / counts) ** 0.5 if is_skewed else np.ones(len(counts))
         self._rows = float(self._weights @ counts)
 
     def forward(self, inputs: Floats) -> tuple[Floats, Floats]:

@@ -34,13 +34,15 @@ from gossip.data.sources.source import Pixels, Reader, Source, in_order
 from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError, cause
 from gossip.privacy.gaussian import Budget
+from gossip.privacy.ledger import was_released
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
 from gossip.spec.members_tables import beyond_form, cells_of, has_open_scale, rows_in_form, without_rare_words
 from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
 from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
-from gossip.spec.private_data import no_private_method, synthetic_set
+from gossip.spec.private_data import check_public_names, no_private_method, synthetic_set
+from gossip.spec.units import seconds_of
 from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
@@ -123,6 +125,8 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     JOIN_TIME at the earliest and TIME at the latest, or sooner with a backbone. changes: as for `load`.
     Raises GossipError.
     """
+    if time and own.budget:
+        seconds_of(time)  # a typing error must not cost a release
     backbone, changes = backbone_among(changes, own.backbone)
     prepared = first_data(replace(own, backbone=backbone), classes)
     name = prepared.kind if own.path else own.short_name  # members must not see a file's
@@ -165,6 +169,8 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
         raise SpecError(
             f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
         )
+    if own.budget:
+        check_public_names(source, classes, own.name)
     # Else the number of photos would choose a private member's backbone.
     choice = choose(source, own.backbone or (next(iter(BACKBONES)) if own.budget and are_photos(source) else ""))
     if choice.note:
@@ -302,6 +308,8 @@ def _prepared(
         return work.run(own.report)
 
     if own.budget is None:
+        if was_released(own.path):
+            own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
     return synthetic_set(source, classes, own.budget, own.path, prepare, own.say, begins=begins)
 

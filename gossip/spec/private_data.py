@@ -7,6 +7,7 @@ finished model, for this machine's user.
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +15,11 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from gossip.data.class_names import same_class
 from gossip.data.recipes import Recipe
+from gossip.data.sources.dates import dates_of
 from gossip.data.sources.differences import unused
+from gossip.data.sources.numerals import is_number
 from gossip.data.sources.preparing import ImageOptions
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.store import Dataset, cache_folder, load_dataset
@@ -24,6 +28,7 @@ from gossip.privacy.class_sums import around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
 from gossip.privacy.release import in_columns, released, with_split
+from gossip.spec.members_tables import KNOWN_FROM
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared
 from gossip.util.atomic_files import write_atomically
 
@@ -61,7 +66,7 @@ class Guarantee:
         return [
             f"privacy: the model and all that is sent are differentially private for each {sample}, with epsilon "
             f"{self.epsilon:g} and delta {self.delta:g}, even if all other members collude",
-            f"taken as public: the names of the classes{public}",
+            f"taken as public: the names of the classes{public}; other members need their own --epsilon",
             "training uses synthetic samples, and so do accuracies on the way; the final one is of your real held-out "
             "samples, and is not sent",
         ]
@@ -102,6 +107,25 @@ def no_private_method(what: str) -> SpecError:
     )
 
 
+def check_public_names(source: Source, declared: Sequence[str], name: str) -> None:
+    """Raises DataError where the first member's names of columns or classes may be those of single samples."""
+    labels = Counter(item.label for item in source.items)
+    columns = {**source.cells(), source.label: [*labels]} if source.cells else {}
+    values = [
+        title for title, cells in columns.items() if not is_number(title) and (title in cells or dates_of([title]))
+    ]
+    if len(values) > 1:
+        raise DataError(
+            f"{name}: the column names would be public, but {', '.join(values[:5])} look like a row's values; begin "
+            "the table with a line of other names"
+        )
+    if rare := [each for each, count in labels.items() if count < KNOWN_FROM and not same_class(each, declared)]:
+        raise DataError(
+            f"{name}: class names are public, and these have fewer than {KNOWN_FROM} samples: {', '.join(rare[:20])}; "
+            "correct or remove those samples, or declare the names with gossip node --classes"
+        )
+
+
 def synthetic_set(
     source: Source,
     classes: Sequence[str],
@@ -125,7 +149,7 @@ def synthetic_set(
     if begins and source.cells:
         source.odd.forget_features()
         source.odd.add(
-            "columns without a word that is frequent enough to be released, left out",
+            "columns without values that are frequent enough to be released, left out",
             *unused(release.columns, source.cells()),
         )
         source = in_columns(source, release.columns)

@@ -337,6 +337,7 @@ def _left_out(event: Event) -> str:
     """What a result's accuracy leaves out, and in further lines why."""
     note = accuracy_note(event)
     untested = event.get("untested", {}) if event.get("accuracy_of") == "common_model" else {}
+    untested = {} if event.get("from_class_sums") else untested
     lines = [f"; {note}" if note else ""]
     if gone := [f"{name} ({each['samples']:,})" for name, each in untested.items() if each["samples"]]:
         lines.append(f"held-out samples on members that left or did not answer: {some_of(gone)}")

@@ -68,9 +68,41 @@ def test_another_release_needs_its_total_to_be_allowed() -> None:
     Path("narrow.csv").write_text("\n".join(line.partition(",")[2] for line in Path("t.csv").read_text().splitlines()))
     part, narrow, copy = write_patients("part.csv", 100), Path("narrow.csv"), write_patients("copy.csv")
     for given in ((part,), (narrow,), (part, Budget(8, total=12)), (copy, BUDGET, "ward"), (copy, Budget(2))):
-        with pytest.raises(DataError, match=r"epsilon 8 is spent.*add --total-epsilon (12\.2|8\.4\d)$"):
+        with pytest.raises(DataError, match=r"epsilon 8 is spent.*add --epsilon \d --total-epsilon (12\.2|8\.4\d)$"):
             epsilon_after(*given)
     assert epsilon_after(part, Budget(8, total=12.2)) == epsilon_after(Path("t.csv")) == 12.2
+
+
+def test_a_later_export_with_other_rows_and_columns_is_noticed() -> None:
+    epsilon_after(write_patients("t.csv"))
+    lines = write_patients("later.csv", 700).read_text().splitlines()
+    Path("later.csv").write_text("\n".join(line.rpartition(",")[0] for line in lines))
+    with pytest.raises(DataError, match="--total-epsilon"):
+        epsilon_after(Path("later.csv"), label="ward")
+
+
+def test_a_later_run_without_privacy_says_so() -> None:
+    said = []
+    epsilon_after(write_patients("t.csv"))
+    begin_with(Own(data=Path("t.csv"), say=said.append))
+    assert "is not private" in said[-1]
+
+
+def test_a_single_row_gives_no_public_name() -> None:
+    with pytest.raises(DataError, match="fewer than 5 samples: rabies"):
+        epsilon_after(write_patients("t.csv", more="30,39,north,2026-01-10,rabies"))
+    rows = (f"P{n},1961-04-{10 + n % 9},{'FM'[n % 2]},{('ill', 'well')[n % 3 > 0]}" for n in range(60))
+    Path("bare.csv").write_text("\n".join(["Eve,1950-01-02,X,ill", *rows]))
+    with pytest.raises(DataError, match="look like a row's values"):
+        epsilon_after(Path("bare.csv"), label="4")
+    assert not [*ledger.releases()]
+
+
+@pytest.mark.parametrize("cell", ["", "7", "2026-03-01", "yes"])
+def test_a_single_cell_gives_a_column_no_type(cell: str) -> None:
+    head, first, *rest = write_patients("t.csv").read_text().splitlines()
+    Path("t.csv").write_text("\n".join([f"{head},died", f"{first},{cell}", *(f"{row}," for row in rest)]))
+    assert b"died" not in begin_with(Own(data=Path("t.csv"), budget=BUDGET)).canonical()
 
 
 def test_one_photo_in_common_is_noticed() -> None:
@@ -94,7 +126,7 @@ def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize(
     ("kind", "count", "epsilon", "warnings"),
-    [("photos", 30, 8, 0), ("photos", 3, 0.001, 1), ("table", 1000, 8, 0), ("table", 12, 0.01, 1), ("table", 60, 8, 1)],
+    [("photos", 30, 8, 0), ("photos", 5, 0.001, 1), ("table", 1200, 8, 0), ("table", 24, 0.01, 1), ("table", 60, 8, 1)],
 )
 def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, epsilon: float, warnings: int) -> None:
     path, said = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count), []
