@@ -93,7 +93,7 @@ $(TORCH): | $(ANALYSIS)
 		|| $(PIP) --retries 1 --timeout 10 --index-url https://download.pytorch.org/whl/cpu $(CPU_BUILD) 2>/dev/null \
 		|| echo "no PyTorch for this Python here: its tests are skipped"
 	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft opacus
-	@$(PIP) scipy mpmath attrs absl-py && $(PIP) --no-deps dp-accounting  # it pins old versions of common packages
+	@$(PIP) scipy attrs absl-py && $(PIP) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
 	@touch $@
 
 # After the others, since two of pip at once get in each other's way.

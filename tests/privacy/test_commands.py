@@ -1,0 +1,58 @@
+"""Whole private runs. The release is made in this process, so its noise is seeded."""
+
+from __future__ import annotations
+
+import json
+import queue
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from gossip.cli import cli
+from gossip.live.node import NodeOptions, run_node
+from gossip.privacy.gaussian import Budget
+from gossip.spec.members_data import Own, begin_with
+from gossip.ui.listener import MemberListener
+from tests.backbones.tiny_backbone import write_photos
+from tests.privacy.patients import write_patients
+
+pytestmark = pytest.mark.slow
+
+
+def run(command: str) -> dict[str, Any]:
+    result = CliRunner().invoke(cli, [*command.split(), "--json"], catch_exceptions=False)
+    return json.loads(result.stdout.splitlines()[-1]) | {"said": result.stdout}
+
+
+def test_a_node_saves_the_head_of_the_class_sums() -> None:
+    first = Own(data=write_photos(Path("first"), ("red",), 25), budget=Budget(8))
+    write_photos(Path("p"), ("green", "blue"), 25)
+    tickets, here = queue.SimpleQueue(), "tcp://127.0.0.1:0"
+    given = (
+        begin_with(first, ["green", "blue"], "15 s"),
+        NodeOptions(listen=here),
+        MemberListener("", None, tickets.put),
+    )
+    founder = threading.Thread(target=run_node, args=given, daemon=True)
+    founder.start()
+    result = run(f"node p --join {tickets.get(timeout=100)} --epsilon 8 --listen {here}")
+    founder.join(100)
+    assert run("predict runs/p first/red/0-0.jpg")["class"] == "red"
+    tested = run("eval runs/p")
+    assert (result["from_class_sums"], result["epsilon"]) == (True, 8)
+    assert result["accuracy"] == tested["accuracy"] == 1
+    assert result["looked_at"] == tested["samples"] < 30
+
+
+def test_train_reports_its_guarantee_and_the_accuracy_on_real_rows() -> None:
+    write_patients("t.csv")
+    result = run("train t.csv --epsilon 4 --delta 1e-7 --nodes 1 --run-dir r")
+    tested = run("eval r")
+    assert (result["epsilon"], result["delta"]) == (4, 1e-7)
+    assert "privacy  epsilon 4, delta 1e-07" in result["said"]
+    assert result["accuracy_mean"] == pytest.approx(tested["accuracy"])
+    assert tested["accuracy"] > 0.7
+    assert "t.csv row" in tested["said"]
