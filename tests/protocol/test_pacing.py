@@ -262,3 +262,10 @@ def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setti
         paced.on_tried([PickBlocks(number, 0.1, False, carries)], number)
         carried += [number] * carries
     assert carried == expected
+
+
+def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
+    """With costly exchanges, a run would begin at a fortieth of what the rule asks, and learn late that data differ."""
+    figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.015, share=0.05, window_bytes=32_768)
+    pace = decide(figures)
+    assert pace.by_bytes and pace.every_steps / pace.blocks <= PACE.slack / figures.share

@@ -166,7 +166,8 @@ def _within_window(
         slots = max(1, int(figures.window_bytes / size))
         return replace(pace, slots=slots, by_bytes=True)
     blocks = min(pace.blocks, figures.window_bytes / figures.slots_max / figures.whole_bytes)
-    every = pinned or _steps_between(pace, blocks, pace.every_steps, figures, config)
+    # Until the window meets a queue it grows with each exchange, so saving CPU time would only keep it small.
+    every = pinned or _steps_between(pace, blocks, pace.every_steps if figures.is_link_slow else 0, figures, config)
     why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
     return replace(pace, every_steps=every, blocks=blocks, slots=figures.slots_max, by_bytes=True, why=why)
 
