@@ -31,9 +31,9 @@ from attacks import NOBODY, Swarm, play
 from bytes_to_accuracy import MODELS, STEP_S
 
 from gossip.errors import GossipError
+from gossip.platforms.limits import available_cores
 from gossip.sim.tuning import SHIPPED
 from gossip.training.warmup import warm_up
-from gossip.util.limits import available_cores
 from gossip.util.overrides import parse_overrides, with_overrides
 
 NON_IID = "dirichlet(0.3)"

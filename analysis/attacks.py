@@ -46,6 +46,7 @@ from gossip.errors import GossipError
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.trust import Trust
+from gossip.platforms.limits import available_cores
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import SHIPPED, Tuning
@@ -54,7 +55,6 @@ from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 from gossip.ui.listener import SimulationListener
-from gossip.util.limits import available_cores
 from gossip.util.overrides import parse_overrides, with_overrides
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}

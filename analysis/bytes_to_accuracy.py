@@ -42,7 +42,7 @@ from rows import record
 import gossip
 from gossip.errors import GossipError, SpecError
 from gossip.observe import read_events
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 STEP_S, BATCH, EVALUATIONS = 0.02, 32, 40
 RATES = {"sgd": (0.03, 0.05, 0.1), "adamw": (0.0005, 0.001, 0.002)}

@@ -5,7 +5,6 @@ Nothing is kept unless the environment variable GOSSIP_ROWS names a folder.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import platform
 import re
@@ -17,7 +16,8 @@ from typing import Any, Literal
 
 import gossip
 from gossip.observe import strict_json
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
+from gossip.platforms.locks import lock_file
 
 VARIABLE = "GOSSIP_ROWS"
 
@@ -32,7 +32,7 @@ def record(benchmark: str, kind: Literal["simulated", "live"], row: Mapping[str,
     line = strict_json({**_origin(), "kind": kind, "row": dict(row)})
     Path(folder).mkdir(parents=True, exist_ok=True)
     with Path(folder, f"{benchmark}.jsonl").open("a", encoding="utf-8") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        lock_file(file.fileno(), wait=True)
         file.write(line + "\n")
 
 

@@ -30,11 +30,10 @@ def main() -> None:
             signal.signal(number, lambda number, frame: os._exit(128 + number))
     # Our __init__.py has checked this already, unless the other package's has replaced it.
     refuse_foreign_files(Path(__file__).parent)
-    from gossip.cli import cli
     from gossip.errors import GossipError, InvariantError
 
     try:
-        cli.main(prog_name="gossip")
+        _run()
     except InvariantError:
         raise
     except GossipError as error:
@@ -59,6 +58,19 @@ def main() -> None:
             file=sys.stderr,
         )
         sys.exit(1)
+
+
+def _run() -> None:
+    """Raises GossipError, also for a file that the system refuses where no command expects it."""
+    from gossip.cli import cli
+    from gossip.errors import GossipError, cause
+
+    try:
+        cli.main(prog_name="gossip")
+    except OSError as error:
+        if not error.filename:
+            raise
+        raise GossipError(f"{error.filename}: cannot be used ({cause(error)})") from error
 
 
 if __name__ == "__main__":

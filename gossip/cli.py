@@ -46,6 +46,7 @@ from gossip.commands import ticket as tickets
 from gossip.commands.options import meet, open_port, sample
 from gossip.commands.sections import SectionedGroup
 from gossip.history import COMPLETED
+from gossip.platforms import shell
 
 as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 data_dir = click.option("--data-dir", default="", help="Folder that holds the data files.")
@@ -200,6 +201,8 @@ def node(
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import FollowedConsole
 
+    if follow:  # before waiting for the ticket, so that the node joins soon after it comes
+        import gossip.live.node  # noqa: F401
     if ticket == "-":
         # With --follow only one line is read: the launcher keeps the pipe open, and closes it to end this node.
         ticket = (sys.stdin.readline(8192) if follow else sys.stdin.read(8192)).strip()
@@ -486,13 +489,12 @@ def _print_json(result: dict[str, Any], wanted: bool) -> None:
 
 def _print_whereabouts(run: str) -> None:
     """Print where a node's model is and how to evaluate it; nothing where the node never trained."""
-    import shlex
 
     from gossip.runs import RunFolder
 
     model = RunFolder(Path(run)).model
     if model.is_file():
-        click.echo(f"model    {model}\nlook at it with\n  gossip eval {shlex.quote(run)}")
+        click.echo(f"model    {model}\nlook at it with\n  gossip eval {shell.quote(run)}")
 
 
 def _refuse_failures(result: dict[str, Any]) -> None:

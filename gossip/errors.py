@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from gossip.platforms.files import path_advice
+
 __all__ = [
     "DataError",
     "DataWarning",
@@ -72,4 +74,5 @@ class InvariantError(GossipError):
 
 def cause(error: Exception) -> str:
     """The error as text for the user: the system's message without error number and path, which our own message has."""
-    return getattr(error, "strerror", None) or str(error)
+    advice = path_advice(str(error.filename)) if isinstance(error, OSError) and error.filename else ""
+    return advice or getattr(error, "strerror", None) or str(error)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from gossip.errors import GossipError, cause
 from gossip.history import OLDER_KEPT, Event, older_files, parse_event
+from gossip.platforms.files import replace_file
 from gossip.util.atomic_files import open_new, sync, write_atomically, write_parts_atomically
 
 __all__ = [
@@ -102,11 +103,19 @@ class EventFile:
 
     def _rotate(self) -> None:
         self._file.close()
-        older, newer = older_files(self._path), [*older_files(self._path)[1:], self._path]
-        for old, new in zip(older, newer, strict=True):  # the oldest is replaced first
-            if new.exists():
-                new.replace(old)
-        self._file = self._path.open("ab", buffering=0)
+        full = self._path.with_suffix(".full")
+        try:
+            self._path.replace(full)  # first, so that no older file is lost if this fails
+            older = older_files(self._path)
+            for old, new in zip(older, [*older[1:], full], strict=True):  # the oldest is replaced first
+                if new.exists():
+                    new.replace(old)
+        except PermissionError:  # on Windows, while another program has one open: the next event tries again
+            if full.exists():
+                replace_file(full, self._path)
+            return
+        finally:
+            self._file = self._path.open("ab", buffering=0)
         self._bytes = 0
         for line in self._started.values():
             self._append(line)

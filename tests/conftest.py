@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
+import re
 
 import hypothesis
 import pytest
 
+from gossip.platforms import IS_WINDOWS
+
 # Tests start in this order, and all others after them. With short tests at the end, no worker is left running alone.
 LONGEST_FIRST = (
-    "tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/", "tests/torch/",
+    "tests/platforms/test_wine.py", "tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/",
+    "tests/system/", "tests/torch/",
 )  # fmt: skip
+# Tests of the commands that Windows refuses. They run shells, and stand-ins for ssh, systemd and clouds on the PATH.
+OF_POSIX_COMMANDS = re.compile(
+    r"tests/(deploy/test_(containers|first_boot|forwarder|logout|measure_command|measuring|queues\w*|remote|rented|systemd)"
+    r"|apps/queue/test_(backends|database|queue|remote_process|unit)|process/test_(allocations|remote_process))\.py"
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,6 +54,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return next((n for n, start in enumerate(LONGEST_FIRST) if item.nodeid.startswith(start)), len(LONGEST_FIRST))
 
     items.sort(key=rank)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if not IS_WINDOWS:
+        return
+    if OF_POSIX_COMMANDS.match(item.nodeid):
+        pytest.skip("needs POSIX: gossip deploy, queue or unit")
+    if marker := item.get_closest_marker("posix"):
+        pytest.skip(f"needs POSIX: {marker.args[0]}")
+    if (marker := item.get_closest_marker("not_under_wine")) and hasattr(ctypes.windll.ntdll, "wine_get_version"):
+        pytest.skip(f"Wine {marker.args[0]}")
 
 
 def pytest_collection_finish() -> None:

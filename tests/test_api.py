@@ -126,7 +126,7 @@ def test_changes_may_be_nested(tmp_path: Path) -> None:
 
 def test_a_run_without_its_events_says_so(run: gossip.Run, tmp_path: Path) -> None:
     (tmp_path / "run.json").write_bytes((run.folder / "run.json").read_bytes())
-    with pytest.raises(GossipError, match=r"events\.jsonl: cannot be read \(No such file"):
+    with pytest.raises(GossipError, match=r"events\.jsonl: cannot be read \("):
         gossip.open_run(tmp_path).curves()
 
 

@@ -86,7 +86,7 @@ def test_a_node_says_where_its_model_is_and_what_to_do_with_it(
     (tmp_path / "model.safetensors").touch()
     cli._print_whereabouts(str(tmp_path))
     assert capsys.readouterr().out.splitlines() == [
-        f"model    {tmp_path}/model.safetensors",
+        f"model    {tmp_path / 'model.safetensors'}",
         "look at it with",
         f"  gossip eval {tmp_path}",
     ]

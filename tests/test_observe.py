@@ -44,7 +44,7 @@ def test_an_event_is_on_disk_before_the_next_thing_happens(tmp_path: Path) -> No
     assert listener.events == [{"t": 12.3457, "node": "n1", "event": "training", "progress": 0.5}]
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a POSIX system with /dev/full")
 def test_a_full_disk_is_said_once_and_training_goes_on() -> None:
     """Every later event is dropped and counted; whoever watches still sees it."""
     listener = Listener()
@@ -146,6 +146,7 @@ def test_a_folder_that_cannot_be_synced_is_no_failure(
     assert (tmp_path / "model").read_bytes() == b"new"
 
 
+@pytest.mark.posix("fsync of folders")
 def test_a_folder_that_lost_data_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fsync(fd: int) -> None:
         if stat.S_ISDIR(os.fstat(fd).st_mode):

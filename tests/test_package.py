@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import shutil
 import subprocess
 import sys
@@ -26,6 +25,7 @@ def run_python(*words: str, cwd: Path, **env: str) -> subprocess.CompletedProces
 @pytest.mark.parametrize("words", [("-c", "import gossip"), ("-m", "gossip", "--help")], ids=["import", "help"])
 def test_it_starts_light_and_at_once(words: tuple[str, ...], tmp_path: Path) -> None:
     """Somebody who asks for help must not wait for a compiler. By CPU time: the machine may be busy."""
+    resource = pytest.importorskip("resource", reason="needs POSIX")
     times_s = []
     for _ in range(2):  # the first may have to write the bytecode
         before = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -32,8 +32,8 @@ import numpy as np
 from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.backbones.extractor import Extractor
 from gossip.backbones.onnx_graph import backbone_to_onnx
+from gossip.platforms.limits import available_cores
 from gossip.spec.photos import gflops
-from gossip.util.limits import available_cores
 
 TURN_GFLOP = 20  # for each core in a turn: about 0.2 s
 

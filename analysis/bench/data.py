@@ -44,7 +44,7 @@ from PIL import Image
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.data.sources.trees import open_tree
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 PARTS = ("prepare", "arrival", "swarm", "memory")
 SIDE = 128

@@ -34,7 +34,7 @@ from netlab import machines
 
 import gossip.torch
 from gossip.observe import read_events
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 sys.path.append(str(Path(__file__).parents[1]))
 from rows import record

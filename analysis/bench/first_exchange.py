@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 from lending import BUSY, GOSSIP, SPEC, Person, wait_until
 
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 SETTLE_S = 5.0
 

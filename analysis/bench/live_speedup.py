@@ -17,7 +17,6 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import gossip
@@ -41,9 +40,8 @@ def stretch_steps(step_s: float) -> None:
         slept_s += left_s
         return loss
 
-    clock = SimpleNamespace(monotonic=time.monotonic, thread_time=lambda: time.thread_time() + slept_s)
     mock.patch.object(trainer.Trainer, "step", stretched).start()
-    mock.patch.object(trainer, "time", clock).start()
+    mock.patch.object(trainer, "thread_time", lambda: time.thread_time() + slept_s).start()
 
 
 def figures(options: argparse.Namespace, step_s: float, seed: int, is_live: bool) -> tuple[float, float, float]:

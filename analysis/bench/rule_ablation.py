@@ -27,13 +27,13 @@ from non_iid_built_in import STEP_S, experiment_of
 from non_iid_tasks import SPLITS, Row, Vector, shards_of
 
 from gossip.mixing.config import PolicyConfig
+from gossip.platforms.limits import available_cores
 from gossip.rule import Rule, State
 from gossip.sim.conditions import PRESETS
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import Tuning
 from gossip.spec import Experiment
 from gossip.ui.listener import SimulationListener
-from gossip.util.limits import available_cores
 
 sys.path.append(str(Path(__file__).parents[1]))
 from rows import record

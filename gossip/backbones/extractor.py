@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from gossip.backbones import weights
 from gossip.backbones.catalog import Backbone
 from gossip.data.images import read_image, resize_pixels
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 Photo = str | Path | bytes | NDArray[np.uint8]
 """A picture file, by its path or its content; or uint8[height, width, 1 or 3] of any size."""

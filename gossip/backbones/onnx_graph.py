@@ -19,6 +19,7 @@ from gossip.backbones import weights
 from gossip.backbones.catalog import Backbone
 from gossip.backbones.kernels.layers import MEAN, STD
 from gossip.errors import MissingExtraError, SpecError
+from gossip.platforms.shell import install_extra
 
 if TYPE_CHECKING:
     from onnx import ModelProto, NodeProto, TensorProto
@@ -36,7 +37,7 @@ class Graph:
             import onnx
         except ModuleNotFoundError as error:
             raise MissingExtraError(
-                "an export needs the onnx package, which is not installed: pip install 'gossip-sgd[onnx]'"
+                f"an export needs the onnx package, which is not installed: {install_extra('onnx')}"
             ) from error
         kind = onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
         self._input = onnx.helper.make_tensor_value_info(name_of_input, kind, ["n", *sides])

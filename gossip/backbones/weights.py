@@ -7,11 +7,11 @@ copies are kept in the folder "backbones" of gossip's cache, or of the temporary
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import json
 import os
 import shutil
+import socket
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -26,12 +26,14 @@ from numpy.typing import NDArray
 from gossip.backbones import hub
 from gossip.backbones.catalog import BACKBONES, NONE, Backbone, find_backbone
 from gossip.backbones.hub import FILE
-from gossip.data.store import NOWHERE, cache_folder, spare_folder
+from gossip.data.store import CHOOSE_CACHE, NOWHERE, cache_folder, spare_folder
 from gossip.errors import DataError, SpecError, cause
+from gossip.platforms.files import replace_file
+from gossip.platforms.locks import lock_file, open_folder_lock
 from gossip.util.atomic_files import write_atomically
 
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
-UNFINISHED = f".download-{os.uname().nodename}-"  # a download's folder; on NFS, a lock may hold for one machine only
+UNFINISHED = f".download-{socket.gethostname()}-"  # a download's folder; NFS may lock for one machine only
 # Checksum -> a file that the user has named, and that could not be copied to the cache.
 _UNCOPIED: dict[str, Path] = {}
 
@@ -210,7 +212,7 @@ def _obtain(backbone: Backbone) -> _Found:
     except OSError as error:
         raise WeightsError(
             f"the weights of {backbone.name} need {_megabytes(backbone)}, but {cache_folder()} cannot be written "
-            f"({cause(error)}); make room, or choose another folder with export GOSSIP_CACHE=FOLDER"
+            f"({cause(error)}); make room, or choose another folder with {CHOOSE_CACHE}"
         ) from error
 
 
@@ -236,14 +238,16 @@ def _alone_in(folder: Path) -> Iterator[None]:
     """Wait until no other process downloads into this folder. Without locks, each process downloads for itself."""
     with ExitStack() as stack:
         with suppress(OSError):
-            descriptor = os.open(folder, os.O_RDONLY)
+            descriptor = open_folder_lock(folder)
             stack.callback(os.close, descriptor)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                is_alone = lock_file(descriptor)
             except BlockingIOError:
                 print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
-            for left in folder.glob(f"{UNFINISHED}*"):  # by a process of this machine that was killed
+                is_alone = lock_file(descriptor, wait=True)
+            for left in (
+                folder.glob(f"{UNFINISHED}*") if is_alone else ()
+            ):  # by a process of this machine that was killed
                 shutil.rmtree(left, ignore_errors=True)
         yield
 
@@ -257,11 +261,11 @@ def _download(backbone: Backbone, endpoint: str, goal: Path) -> _Found:
         path = hub.download(backbone, endpoint, Path(folder), lambda: print(line, file=sys.stderr))
         if not (found := _first_intact([path], backbone)):
             raise hub.HubError(f"{host} sent a truncated or altered file", "run the command again")
-        found = _Found(path.replace(goal), found.content)
+        found = _Found(replace_file(path, goal), found.content)
     if found.path != cache_file(backbone):
         print(
             f"{cache_folder()} cannot be written, so the weights are kept in {found.path.parent}, until that is "
-            "emptied; to keep them elsewhere: export GOSSIP_CACHE=FOLDER",
+            f"emptied; to keep them elsewhere: {CHOOSE_CACHE}",
             file=sys.stderr,
         )
     return found

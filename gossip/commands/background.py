@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,6 +9,8 @@ import click
 from click.core import ParameterSource
 
 from gossip.history import COMPLETED
+from gossip.platforms import shell
+from gossip.platforms.pipes import from_parent
 
 if TYPE_CHECKING:
     from gossip.deploy.background import DetachedConsole
@@ -52,13 +53,13 @@ def command_for_new_run(context: click.Context) -> str:
         words = words_of(context, ("run_dir", "fresh", "same_as"))
     else:
         return ""
-    return shlex.join(["gossip", "node", *words, "--fresh"])
+    return shell.join(["gossip", "node", *words, "--fresh"])
 
 
 def console(report_fd: int) -> DetachedConsole:
     from gossip.deploy.background import DetachedConsole
 
-    return DetachedConsole(report_fd)
+    return DetachedConsole(from_parent(report_fd))
 
 
 def start(words: list[str], ticket: str, as_json: bool) -> None:
@@ -67,10 +68,10 @@ def start(words: list[str], ticket: str, as_json: bool) -> None:
     from gossip.observe import strict_json
 
     started = start_detached(words, ticket)
-    run = shlex.quote(_shown(started.run))
+    run = shell.quote(_shown(started.run))
     state = "" if started.began else ", still getting the swarm's state"
     click.echo(f"run    {run}  (pid {started.pid}{state})")
-    click.echo(f"watch  gossip status {run}\n       tail -f {run}/{LOG_NAME}")
+    click.echo(f"watch  gossip status {run}\n       {shell.show_log(Path(_shown(started.run), LOG_NAME))}")
     click.echo(f"stop   gossip stop {run}")
     if started.ticket:
         click.echo(f"join   on another machine:\ngossip node --join {started.ticket}")
@@ -89,7 +90,7 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
     from gossip.runs.node_result import accuracy_note, has_model
 
     run = the_running_node(given)
-    shown = shlex.quote(_shown(run.path))
+    shown = shell.quote(_shown(run.path))
     stopped = stop_node(run, patience_s, kill, lambda pid: click.echo(f"{shown}: asked process {pid} to leave"))
     result = stopped["result"] or {}
     if stopped["killed"]:

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import listener
+from gossip.platforms.shell import install_extra
 
 
 @click.command()
@@ -49,7 +50,7 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
         from gossip.apps.board.access import board_key
         from gossip.apps.board.app import application
     except ModuleNotFoundError as error:
-        raise MissingExtraError("the board needs a web server: pip install 'gossip-sgd[board]'") from error
+        raise MissingExtraError(f"the board needs a web server: {install_extra('board')}") from error
     from gossip.apps.board.watch import Watch, by_apprise
     from gossip.apps.queue.scheduler import ensure
     from gossip.apps.volunteer.settings import state_folder

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+
+from gossip.platforms import shell
 
 if TYPE_CHECKING:
     from gossip.data.sources.account import Account
@@ -200,7 +201,7 @@ def prepare(
         click.echo(line)
     what = "rows" if found.is_table else "images"
     click.echo(f"{recipe.train_samples:,} {what} to train on and {recipe.test_samples:,} held out, in {out}")
-    click.echo(f"train on them with\n  gossip train {shlex.quote(str(out))}")
+    click.echo(f"train on them with\n  gossip train {shell.quote(out)}")
     if as_json:
         told = {"out": str(out), "train_samples": recipe.train_samples, "test_samples": recipe.test_samples}
         told |= _account(found).as_json()
@@ -288,14 +289,17 @@ def suggest_experiment(
     table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")
     table = with_suggested_head(table, changes, str(path)) or table
     free = "anything but the backbone" if found.recipe.backbone else "what you like"
-    text = as_file(table, f"Made for {source}. Change {free}, and train it with: gossip train {path}")
+    text = as_file(table, f"Made for {source}. Change {free}, and train it with: gossip train {shell.quote(path)}")
     click.echo(text)
     if not path.exists():
         with contextlib.suppress(OSError):
             path.write_text(text, encoding="utf-8")
             click.echo(f"experiment {path}")
     elif path.read_text(encoding="utf-8", errors="replace") != text:
-        click.echo(f"{path} exists with other settings and is not used here; to train with those: gossip train {path}")
+        click.echo(
+            f"{path} exists with other settings and is not used here; to train with those: "
+            f"gossip train {shell.quote(path)}"
+        )
     return from_table(table, changes, str(path))
 
 
@@ -383,9 +387,9 @@ class ProgressLines:
 
     def __init__(self, *, err: bool = False, doing: str = "") -> None:
         self._doing = doing or "preparing your data"
-        self._err, self._next_at = err, time.monotonic() + SAY_EVERY_S
+        self._err, self._next_at = err, time.perf_counter() + SAY_EVERY_S
 
     def __call__(self, done: int, total: int) -> None:
-        if time.monotonic() >= self._next_at:
-            self._next_at = time.monotonic() + SAY_EVERY_S
+        if time.perf_counter() >= self._next_at:
+            self._next_at = time.perf_counter() + SAY_EVERY_S
             click.echo(f"{self._doing}: {done:,} of {total:,}", err=self._err)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.deploy.local import Launcher
+from gossip.platforms import shell
 from gossip.spec import load
 
 SPEC = """\
@@ -45,12 +46,13 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
         path.write_text(SPEC, encoding="utf-8")
         experiment = load(path)
     launcher = Launcher(experiment, nodes=4, run_dir=run_dir)
+    launcher.latecomers = 2
     note = launcher.console.note
 
     newcomers: list[str] = []
 
     def join() -> None:
-        newcomers.extend(launcher.add_node() for _ in range(2))
+        newcomers.extend(launcher.admit())
         note(f"{' and '.join(newcomers)} join: they hold a ticket, nothing else")
 
     def may_die() -> bool:
@@ -68,7 +70,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
     result = launcher.run(alone_steps=ALONE_STEPS)
     spec = launcher.run_folder.path / "spec.toml"
     launcher.console.say(
-        f"\nAcross two machines: start the first with\n  gossip node {spec} --listen 7700\n"
+        f"\nAcross two machines: start the first with\n  gossip node {shell.quote(spec)} --listen 7700\n"
         "and paste the line it prints, gossip node --join TICKET, on the second. In two homes, add --open-port."
     )
     return result

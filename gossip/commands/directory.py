@@ -12,6 +12,7 @@ import click
 
 from gossip.commands import meet
 from gossip.commands.options import listener
+from gossip.platforms.shell import install_extra
 
 if TYPE_CHECKING:
     from gossip.apps.directory.store import EntryStore
@@ -89,7 +90,7 @@ def directory(
 
         from gossip.apps.directory.app import application
     except ModuleNotFoundError as error:
-        raise MissingExtraError("serving a directory needs a web server: pip install 'gossip-sgd[board]'") from error
+        raise MissingExtraError(f"serving a directory needs a web server: {install_extra('board')}") from error
     key = _key_in(key_file) if key_file else ""
     config = uvicorn.Config(application(store, key), log_level="error", timeout_graceful_shutdown=1)
     is_over = threading.Event()

@@ -49,7 +49,7 @@ def doctor(
 
     Example: gossip doctor --join TICKET --listen 7700
     """
-    from gossip.deploy.doctor import check_machine
+    from gossip.deploy.doctor import check_firewall, check_machine
     from gossip.live.node_start import NodeOptions, machine_of
     from gossip.net.findings import BAD
     from gossip.net.network_check import check_network
@@ -61,9 +61,11 @@ def doctor(
     experiment = experiments.read(spec, backbone) if spec else None
     invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket) if ticket else None
     options = NodeOptions(listen=listen, advertise=advertise)
-    checkup = check_network(machine_of(options, experiment, joins=invitation is not None), invitation, meet)
+    machine = machine_of(options, experiment, joins=invitation is not None)
+    checkup = check_network(machine, invitation, meet)
     parent = Path("runs") if Path("runs").is_dir() else Path()
     findings = [*check_machine(experiment or checkup.experiment, parent), *checkup.findings]
+    findings += check_firewall(machine.endpoint or "")
     if as_json:
         click.echo(strict_json({"findings": [dataclasses.asdict(finding) for finding in findings]}))
     else:

@@ -16,6 +16,7 @@ from rich.text import Text
 from gossip.commands.held_out import HeldOut, held_out_for
 from gossip.commands.predict_many import write_csv
 from gossip.errors import SpecError, cause
+from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
 from gossip.runs.held_out_photos import NO_PHOTOS, Previews
@@ -125,8 +126,8 @@ def _say_if_it_is_old(run: Path) -> None:
     checkpoints = RunFolder(run).checkpoints.paths() if run.is_dir() else []
     if checkpoints and _time_of(*checkpoints) > _time_of(RunFolder(run).model) + WRITTEN_WITHIN_S:
         print(
-            f"this model is older than the run's last checkpoint: start the node again (gossip node --run-dir {run}), "
-            "and stop it for a newer one",
+            "this model is older than the run's last checkpoint: start the node again "
+            f"(gossip node --run-dir {shell.quote(run)}), and stop it for a newer one",
             file=sys.stderr,
         )
 

@@ -134,7 +134,7 @@ def _progress(rates: list[float]) -> Iterator[Callable[[int, float], None]]:
     from rich.progress import BarColumn, Progress, TextColumn
 
     console = Console(stderr=True, highlight=False)
-    line_at = time.monotonic() + LINE_EVERY_S
+    line_at = time.perf_counter() + LINE_EVERY_S
     columns = (TextColumn("step {task.completed} of {task.total}"), BarColumn(), TextColumn("{task.description}"))
     with Progress(*columns, console=console, transient=True, disable=not console.is_interactive) as bar:
         task = bar.add_task("", total=len(rates))
@@ -143,8 +143,8 @@ def _progress(rates: list[float]) -> Iterator[Callable[[int, float], None]]:
             nonlocal line_at
             said = f"rate {rates[done - 1]:.2g}, loss {loss:.3f}"
             bar.update(task, completed=done, description=said)
-            if not console.is_interactive and time.monotonic() >= line_at:
-                line_at = time.monotonic() + LINE_EVERY_S
+            if not console.is_interactive and time.perf_counter() >= line_at:
+                line_at = time.perf_counter() + LINE_EVERY_S
                 console.print(f"step {done} of {len(rates)}: {said}")
 
         yield on_step

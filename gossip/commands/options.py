@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -74,12 +73,13 @@ def listener(host: str, port: int) -> socket.socket:
     import socket
 
     from gossip.errors import NetworkError
+    from gossip.platforms.network import socket_error_text
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         made = socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
-        why = os.strerror(error.errno or 0)
+        why = socket_error_text(error.errno or 0)
         raise NetworkError(f"port {port} cannot be used ({why}); choose another with --port") from error
     # Connections inherit it. Without it an answer's body waits 40 ms for the client to confirm the head.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.platforms import shell
 
 if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
@@ -183,7 +184,7 @@ def tell_swarm(
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
     if make_sure:
         _ask_whether_to_end(found)
-    began = time.monotonic()
+    began = time.perf_counter()
     with client_of(found) as client:
         names = names_in(found.run)
         if member:
@@ -195,7 +196,7 @@ def tell_swarm(
         "sequence": told.sequence,
         "members": told.members,
         "missing": [seen.update.key.hex() for seen in told.missing],
-        "seconds": round(time.monotonic() - began, 2),
+        "seconds": round(time.perf_counter() - began, 2),
     }
     silent = [names.get(each[:8], each[:8]) for each in result["missing"]]
     click.echo(_said(shown or f"{name} {member or value}".strip(), result, silent))
@@ -220,12 +221,11 @@ def _ask_whether_to_end(found: FoundSwarm) -> None:
 
     `gossip stop RUN` and `gossip stop --run RUN` look alike, and only the first can be undone.
     """
-    import shlex
 
     from gossip.runs.pidfile import running_pid
 
     if found.run is not None and running_pid(found.run.path):
-        click.echo(f"to stop only the node on this machine: gossip stop {shlex.quote(str(found.run.path))}", err=True)
+        click.echo(f"to stop only the node on this machine: gossip stop {shell.quote(found.run.path)}", err=True)
     click.confirm("End the run on every node of the swarm, for good?", abort=True, err=True)
 
 

@@ -123,10 +123,10 @@ def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> No
     from gossip.live.owner_client import is_over
     from gossip.spec import units
 
-    due_at = time.monotonic() + every_s
+    due_at = time.perf_counter() + every_s
     while not is_over(run):
-        if time.monotonic() >= due_at:
-            due_at = time.monotonic() + every_s
+        if time.perf_counter() >= due_at:
+            due_at = time.perf_counter() + every_s
             try:
                 refresh()
             except GossipError as error:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import click
 
+from gossip.errors import SpecError
+from gossip.platforms import IS_WINDOWS
+
 SECTIONS = {
     "Start": ("demo", "train", "node", "status"),
     "Use your own data and models": ("data", "eval", "predict", "export"),
@@ -13,10 +16,23 @@ SECTIONS = {
     "Train with strangers": ("volunteer", "publish", "directory", "thanks", "identity"),
     "Use more machines": ("deploy", "meet", "queue", "doctor", "unit", "warmup"),
 }
+# Commands that Windows cannot run: what each needs, and what to do instead.
+NEED_POSIX = {
+    "deploy": "Linux or macOS; run it in WSL, or start gossip node --join TICKET on each machine",
+    "queue": "Linux or macOS; run your commands one after another, or compare settings with gossip sweep",
+    "unit": "Linux with systemd; use gossip node --detach, or gossip volunteer TICKET --install to start at each login",
+}
 
 
 class SectionedGroup(click.Group):
-    """A group whose help has a heading for each of SECTIONS."""
+    """A group whose help has a heading for each of SECTIONS, and which refuses NEED_POSIX on Windows."""
+
+    def resolve_command(
+        self, context: click.Context, words: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if IS_WINDOWS and words[0] in NEED_POSIX and not {*words} & {*context.help_option_names}:
+            raise SpecError(f"the {words[0]} command needs {NEED_POSIX[words[0]]}")
+        return super().resolve_command(context, words)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         longest = max(map(len, self.commands))

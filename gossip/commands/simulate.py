@@ -313,10 +313,10 @@ def _play_trials(first: int, count: int, as_json: bool) -> None:
     from rich.progress import track
 
     from gossip.observe import strict_json
+    from gossip.platforms.limits import available_cores
     from gossip.sim.trial import TrialFailed, play
     from gossip.training.warmup import warm_up
     from gossip.ui.console import counted
-    from gossip.util.limits import available_cores
 
     warm_up()  # once here, or every process of the pool would compile
     signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt, which ends the pool as well

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +11,8 @@ import click
 
 from gossip.commands import data, experiments
 from gossip.commands.options import part, warm_up
-from gossip.util.limits import available_cores
+from gossip.platforms import shell
+from gossip.platforms.limits import available_cores
 
 if TYPE_CHECKING:
     from gossip.apps.sweep.folder import SweepFolder
@@ -196,7 +196,7 @@ def _say_best(say: Any, folder: SweepFolder, rows: list[Row]) -> None:
         best = rows[0]
         say(f"best: trial {best.number}, {values_of(best.point)}: {best.accuracy:.2%}")
         say(
-            f"save it as an experiment file with\n  gossip sweep promote {shlex.quote(str(folder.path))} "
+            f"save it as an experiment file with\n  gossip sweep promote {shell.quote(folder.path)} "
             f"{folder.base.path.stem}-best.toml --trial {best.number}"
         )
 

@@ -29,7 +29,7 @@ class SweepConsole:
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console(highlight=False)
         self._sweep: Sweep | None = None
-        self._line_at = time.monotonic() + LINE_EVERY_S
+        self._line_at = time.perf_counter() + LINE_EVERY_S
         self._live = Live(self, console=self._console, refresh_per_second=4) if self._console.is_interactive else None
 
     def __enter__(self) -> SweepConsole:
@@ -50,10 +50,10 @@ class SweepConsole:
         if self._live is not None:
             self._live.start()
         elif ended is not None:
-            self._line_at = time.monotonic() + LINE_EVERY_S
+            self._line_at = time.perf_counter() + LINE_EVERY_S
             self.say(f"{sweep.ended} of {len(sweep.trials)}: {one_line(ended, with_seed=_has_seeds(sweep))}")
-        elif time.monotonic() >= self._line_at:
-            self._line_at = time.monotonic() + LINE_EVERY_S
+        elif time.perf_counter() >= self._line_at:
+            self._line_at = time.perf_counter() + LINE_EVERY_S
             self.say(f"{sweep.ended} of {len(sweep.trials)}; {', '.join(map(how_far, sweep.running()))}")
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,9 +9,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands import options
+from gossip.platforms import IS_WINDOWS, shell
+from gossip.platforms.folders import user_runtime
 
 if TYPE_CHECKING:
     from gossip.apps.volunteer.settings import Settings
+
+STARTUP_APP, LOG_NAME = "gossip volunteer", "volunteer.log"
 
 
 @click.command()
@@ -58,8 +61,10 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     from gossip.apps.volunteer.settings import Settings, kept_settings, state_folder
 
     folder = state_folder()
+    if sys.stdout is None and folder.is_dir():  # started at login on Windows, without a console
+        sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
     if is_removed:
-        _remove(folder)
+        (_remove_startup_app if IS_WINDOWS else _remove)(folder)
         return
     if address == "-":
         address = sys.stdin.read(8192).strip()
@@ -76,7 +81,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
         existing_folder(address)
     source_of(settings.address)  # a mistake in it is told now, and not when the machine is idle
     if is_installed:
-        _install(settings, folder)
+        (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
     else:
         _supervise(settings, folder, as_json)
 
@@ -101,16 +106,16 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
             made.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = RunLock.take(folder)
     except BlockingIOError as error:
-        hint = "stop that one first; if it was installed: systemctl --user stop gossip-volunteer.service"
+        stop = "gossip volunteer --remove" if IS_WINDOWS else "systemctl --user stop gossip-volunteer.service"
+        hint = f"stop that one first; if it was installed: {stop}"
         raise SpecError(f"gossip volunteer runs on this machine already; {hint}") from error
     except OSError as error:
         raise SpecError(f"{folder}: cannot be written ({error.strerror}); make room there") from error
     console, traffic_log = StatusConsole(as_json=as_json, folder=folder), TrafficLog(folder / "traffic.json")
-    runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
-    policy = PausePolicy(limits, traffic_log, Path("/"), runtime, (system_bus(), session_bus()), console.say)
+    policy = PausePolicy(limits, traffic_log, Path("/"), user_runtime(), (system_bus(), session_bus()), console.say)
     if missing := missing_guards():
         console.say(missing)
-    if sys.platform != "linux" and settings.priority != "normal":
+    if sys.platform == "darwin" and settings.priority != "normal":
         console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")
     supervisor = Supervisor(
         settings.address,
@@ -163,3 +168,36 @@ def _remove(folder: Path) -> None:
         return
     click.echo(f"removed; the trained models stay in {folder}")
     click.echo(f"now    systemctl --user stop {VOLUNTEER_UNIT}; systemctl --user daemon-reload")
+
+
+def _add_startup_app(settings: Settings, folder: Path) -> None:
+    from gossip.errors import SpecError, cause
+    from gossip.platforms.desktop import add_startup_app
+
+    settings.limits()
+    settings.keep(folder)
+    try:
+        add_startup_app(STARTUP_APP, ["-P", "-m", "gossip", "volunteer"])
+    except OSError as error:
+        raise SpecError(f"cannot add a startup app ({cause(error)}); run gossip volunteer in a terminal") from error
+    click.echo("added  a startup app, which runs without a window whenever you log in")
+    click.echo(f"now    gossip volunteer\nwatch  {shell.show_log(folder / LOG_NAME)}\nundo   gossip volunteer --remove")
+
+
+def _remove_startup_app(folder: Path) -> None:
+    """Also stops it, since it has no window to close."""
+    from gossip.apps.volunteer.settings import forget_settings
+    from gossip.errors import SpecError, cause
+    from gossip.platforms.desktop import remove_startup_app
+    from gossip.platforms.processes import ask_to_stop
+    from gossip.runs.pidfile import running_pid
+
+    forget_settings(folder)
+    try:
+        if (was_installed := remove_startup_app(STARTUP_APP)) and (pid := running_pid(folder)):
+            ask_to_stop(pid)
+    except OSError as error:
+        raise SpecError(f"cannot remove the startup app ({cause(error)}); disable it in Task Manager") from error
+    click.echo(
+        f"removed and stopped; the trained models stay in {folder}" if was_installed else "nothing was installed"
+    )

@@ -29,6 +29,6 @@ def warmup(is_helper: bool) -> None:
     if is_helper:
         help_compiling()
         return
-    console, began = SwarmConsole("warmup"), time.monotonic()
+    console, began = SwarmConsole("warmup"), time.perf_counter()
     compile_kernels(console.on_warm_up)
-    console.say(f"kernels ready ({time.monotonic() - began:.1f} s) in {kept_in(step.loss_and_grad)}")
+    console.say(f"kernels ready ({time.perf_counter() - began:.1f} s) in {kept_in(step.loss_and_grad)}")

@@ -7,9 +7,9 @@ noticed at the end, and the whole file is fetched again.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import http.client
+import os
 import re
 import ssl
 import sys
@@ -26,6 +26,8 @@ from urllib.parse import urlsplit
 from gossip.data.finding import recognise
 from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.locks import lock_file
 from gossip.util.web import WebClient
 
 Progress = Callable[[str, int, int], None]
@@ -61,9 +63,10 @@ class Part:
         self._made = [folder for folder in path.parents if not folder.exists()]  # innermost first
         with suppress(OSError):
             path.parent.mkdir(parents=True, exist_ok=True)
-            file = path.open("a+b", buffering=0)
+            file = os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_APPEND), "a+b", buffering=0)
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if not lock_file(file.fileno()):
+                    raise OSError("no locks")
                 file.seek(0)
                 self.content += file.read()
                 self._file = file
@@ -93,11 +96,12 @@ class Part:
             return
         if not self.content:
             self._path.unlink(missing_ok=True)
+        self._file.close()
+        self._file = None
+        if not self.content:
             with suppress(OSError):  # a folder that is not empty stays
                 for folder in self._made:
                     folder.rmdir()
-        self._file.close()
-        self._file = None
 
 
 def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = WAIT) -> bytes:
@@ -147,12 +151,12 @@ def progress_bar() -> Iterator[Progress]:
 
 
 def _progress_lines() -> Progress:
-    printed_at = time.monotonic()
+    printed_at = time.perf_counter()
 
     def report(name: str, done: int, total: int) -> None:
         nonlocal printed_at
-        if time.monotonic() - printed_at >= LINE_EVERY_S:
-            printed_at = time.monotonic()
+        if time.perf_counter() - printed_at >= LINE_EVERY_S:
+            printed_at = time.perf_counter()
             print(f"{name}: {_share(done, total)}", file=sys.stderr)
 
     return report

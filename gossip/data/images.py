@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import math
+import os
 import struct
 import warnings
 from functools import cache
@@ -154,9 +155,9 @@ def picture_content(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError as error:
         raise DataError(f"{path}: no such file; expected a picture") from error
-    except IsADirectoryError as error:
-        raise DataError(f"{path}: a folder; expected a picture") from error
     except OSError as error:
+        if os.path.isdir(path):  # noqa: PTH112 - Path.is_dir can raise
+            raise DataError(f"{path}: a folder; expected a picture") from error
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error
 
 

@@ -13,7 +13,6 @@ import io
 import math
 import os
 import sys
-import tempfile
 import zipfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
@@ -36,9 +35,12 @@ from gossip.data.idx import parse_idx
 from gossip.data.recipes import Recipe, RecipeFile, read_recipe
 from gossip.data.zips import read_zip
 from gossip.errors import DataError
+from gossip.platforms import shell
+from gossip.platforms.files import NOWHERE, local_name
+from gossip.platforms.folders import user_cache, user_temporary
 from gossip.util.atomic_files import write_atomically
 
-NOWHERE = Path("/dev/null/nowhere")  # stands for a missing folder: not even root can read or write there
+CHOOSE_CACHE = shell.set_variable("GOSSIP_CACHE", "FOLDER")
 DECODER = 2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
 
 
@@ -153,14 +155,17 @@ def _load_chunks(
 
 def cache_of(recipe: Recipe) -> Path:
     """The folder for the recipe's files: in the cache, or in the temporary folder where that cannot be written."""
-    folder = cache_folder() / recipe.name
+    folder = cache_folder() / local_name(recipe.name)
     there = next(place for place in (folder, *folder.parents) if place.exists())
-    return folder if os.access(there, os.W_OK) else spare_folder() / recipe.name
+    return folder if os.access(there, os.W_OK) else spare_folder() / local_name(recipe.name)
 
 
 def cache_folder() -> Path:
-    """The folder for downloads: $GOSSIP_CACHE, else ~/.cache/gossip/datasets. It may not exist yet."""
-    return _expanded(os.environ.get("GOSSIP_CACHE") or "~/.cache/gossip/datasets")
+    """The folder for downloads: $GOSSIP_CACHE, else datasets/ in the user's cache. It may not exist yet."""
+    try:
+        return Path(os.environ.get("GOSSIP_CACHE") or user_cache() / "datasets").expanduser()
+    except RuntimeError:  # no home folder
+        return NOWHERE
 
 
 def _expanded(text: str) -> Path:
@@ -217,7 +222,7 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
     folders = _folders(data_dir)
     complaints = [text for folder in folders for text in _complaints(folder, recipe, file)]
     if file.urls:
-        goal = cache_folder() / recipe.name / file.name
+        goal = cache_folder() / local_name(recipe.name) / file.name
         try:
             with nullcontext(progress) if progress else progress_bar() as report:
                 content = download(file, goal.with_name(f".{goal.name}.part"), report)
@@ -245,13 +250,13 @@ def spare_folder() -> Path:
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
     """
     try:
-        return Path(tempfile.gettempdir(), f"gossip-datasets-{os.getuid()}")
+        return user_temporary("gossip-datasets")
     except FileNotFoundError:  # no temporary folder can be written
         return NOWHERE
 
 
 def _usual_places(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Path, Path]:
-    return folder / file.name, folder / recipe.name / file.name
+    return folder / file.name, folder / local_name(recipe.name) / file.name
 
 
 def _complaints(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
@@ -281,7 +286,7 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
     Returns its path.
     """
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
-    path, spare = (folder / recipe.name / name for folder in (cache_folder(), spare_folder()))
+    path, spare = (folder / local_name(recipe.name) / name for folder in (cache_folder(), spare_folder()))
     try:
         write_atomically(path, content, durable=False)
         return path
@@ -292,7 +297,7 @@ def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
         kept = f"so downloads are kept in {spare_folder()}, until that is emptied"
     except OSError:
         kept = "so the next start downloads again"
-    _say_once(f"{recipe.name}: {why}, {kept}; to keep them elsewhere: export GOSSIP_CACHE=FOLDER")
+    _say_once(f"{recipe.name}: {why}, {kept}; to keep them elsewhere: {CHOOSE_CACHE}")
     return spare
 
 

@@ -22,8 +22,13 @@ from typing import Any
 
 from gossip.errors import GossipError, SpecError
 from gossip.observe import Event, strict_json
+from gossip.platforms import shell
+from gossip.platforms.files import open_descriptor, read_at
+from gossip.platforms.pipes import PipeReader, pass_to_child
+from gossip.platforms.processes import terminate
+from gossip.platforms.signals import on_signals
 from gossip.process.logout import outliving
-from gossip.process.processes import end_processes, error_in, last_lines, on_signals, start_in_background
+from gossip.process.processes import end_processes, error_in, last_lines, start_in_background
 from gossip.runs import RunFolder
 from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole
@@ -61,7 +66,7 @@ class DetachedConsole(NodeConsole):
         What was printed before is copied into it.
         """
         self._log = run / LOG_NAME
-        said = os.pread(1, 1 << 20, 0)
+        said = read_at(1, 1 << 20, 0)
         begun_at = self._open_log()
         with contextlib.suppress(OSError):
             os.write(1, said)
@@ -99,7 +104,7 @@ class DetachedConsole(NodeConsole):
         Only its owner may read it, because it holds tickets.
         """
         assert self._log is not None
-        fd = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        fd = open_descriptor(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         for standard in (1, 2):
             os.dup2(fd, standard)
         os.close(fd)
@@ -139,39 +144,40 @@ def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = P
     own error.
     """
     reader, writer = os.pipe()
-    command = [*outliving("this node"), sys.executable, "-m", "gossip", "node", *words, "--detached", str(writer)]
+    number, inheriting = pass_to_child(writer)
+    command = [*outliving("this node"), sys.executable, "-m", "gossip", "node", *words, "--detached", str(number)]
     if ticket:
         command += ["--join", "-"]
-    with tempfile.NamedTemporaryFile() as log:
-        process = start_in_background(command, given=ticket.encode(), output=log.file, pass_fds=(writer,))
+    with tempfile.TemporaryFile() as log, contextlib.closing(PipeReader(reader)) as pipe:
+        process = start_in_background(command, given=ticket.encode(), output=log, **inheriting)
         os.close(writer)
         try:
             with on_signals(signal.default_int_handler, signal.SIGINT):  # raises KeyboardInterrupt
-                reports, is_over = _read_reports(reader, patience_s)
+                reports, is_over = _read_reports(pipe, patience_s)
         except KeyboardInterrupt:
-            process.terminate()
+            terminate(process)
             raise SystemExit(130) from None
         finally:
             os.close(reader)
         if is_over:
             process.wait()
-            raise GossipError(_error_of(Path(log.name), reports, process.returncode))
+            raise GossipError(_error_of(read_at(log.fileno(), 1 << 20, 0), reports, process.returncode))
         if "run" not in reports:
-            process.terminate()
+            terminate(process)
             raise GossipError(f"the node had not opened its run folder after {patience_s:g} s, and was stopped")
     process.returncode = 0  # keeps Popen from warning that the process still runs
     notices = tuple(reports.get("notices", ()))
     return Started(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""), notices)
 
 
-def _read_reports(fd: int, patience_s: float) -> tuple[dict[str, Any], bool]:
+def _read_reports(pipe: PipeReader, patience_s: float) -> tuple[dict[str, Any], bool]:
     """Returns (what the node reported, whether it ended before it had begun)."""
     reports: dict[str, Any] = {}
-    unread, deadline = b"", time.monotonic() + patience_s
-    while "began" not in reports and (left_s := deadline - time.monotonic()) > 0:
-        if not select.select([fd], [], [], left_s)[0]:
-            break
-        data = os.read(fd, 65_536)
+    unread, deadline = b"", time.perf_counter() + patience_s
+    while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
+        if not select.select([pipe], [], [], min(left_s, 0.25))[0]:  # on Windows, Ctrl-C does not interrupt it
+            continue
+        data = pipe.read()
         if not data:
             return reports, True
         *lines, unread = (unread + data).split(b"\n")
@@ -180,9 +186,9 @@ def _read_reports(fd: int, patience_s: float) -> tuple[dict[str, Any], bool]:
     return reports, False
 
 
-def _error_of(log: Path, reports: dict[str, Any], status: int) -> str:
+def _error_of(printed: bytes, reports: dict[str, Any], status: int) -> str:
     """The one-line error of a node that ended, or else the last line of its log."""
-    lines = last_lines(log)
+    lines = printed.decode(errors="replace").strip().splitlines()
     if "run" in reports:
         lines = last_lines(Path(reports["run"], LOG_NAME), reports["log_bytes"]) or lines
     return error_in(lines) or (lines or [f"the node ended with exit status {status}"])[-1]
@@ -200,7 +206,7 @@ def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
         run = RunFolder.open(given)
         if not running_pid(run.path):
             goes_on = any(map(running_pid, run.path.glob("nodes/*")))
-            hint = f"; gossip stop --run {given} ends a run on all its nodes" if goes_on else ""
+            hint = f"; gossip stop --run {shell.quote(given)} ends a run on all its nodes" if goes_on else ""
             raise SpecError(f"{run.path}: no node runs directly in this folder{hint}")
         return run
     running = [path.parent for path in sorted(under.glob("*/node.pid")) if running_pid(path.parent)]
@@ -226,7 +232,7 @@ def stop_node(run: RunFolder, patience_s: float, kill: bool, on_signal: Callable
     if still_runs and not kill:
         raise GossipError(
             f"{run.path}: process {pid} still runs after {patience_s:g} s; keep waiting, or: gossip "
-            f"stop {run.path} --kill"
+            f"stop {shell.quote(run.path)} --kill"
         )
     return {
         "run": str(run.path),

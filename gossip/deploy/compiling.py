@@ -8,7 +8,6 @@ what a helper could not.
 from __future__ import annotations
 
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,8 +16,8 @@ from typing import IO, Any, cast
 from gossip.kernels import absmax, augment, denormals, optimizer, step
 from gossip.kernels.cache_folder import say_what_it_costs
 from gossip.kernels.compiling import has_machine_code, steps_missing
-from gossip.training.warmup import HELPER_BYTES, HELPERS_MAX, OnStep, warm_up
-from gossip.util.limits import available_cores, available_memory
+from gossip.platforms.limits import available_cores, available_memory
+from gossip.training.warmup import HELPER_BYTES, HELPERS_MAX, OnStep, start_helper, warm_up
 
 # Steps of `warm_up` behind those of the `shared` kernels, and the kernel that each compiles last.
 LAST: dict[str, Any] = {
@@ -44,7 +43,7 @@ class Helpers:
         self._busy: list[str] = []
         self._changed = threading.Condition()
         count = min(count, self.total)
-        self._processes = [(start or _start)() for _ in range(count)]
+        self._processes = [(start or start_helper)() for _ in range(count)]
         self._feeding = count  # threads that still give a helper work
         self._threads = [threading.Thread(target=self._feed, args=(each,)) for each in self._processes]
 
@@ -60,7 +59,7 @@ class Helpers:
         for process, thread in zip(self._processes, self._threads, strict=True):
             process.kill()
             thread.join()
-            with suppress(BrokenPipeError), process:
+            with suppress(OSError), process:
                 pass
 
     def wait(self, on_step: OnStep) -> None:
@@ -77,7 +76,7 @@ class Helpers:
         """Give one helper step after step. One at which it fails is left to `warm_up`."""
         is_there = True
         while is_there and (name := self._take()):
-            with suppress(BrokenPipeError):  # it has ended: so does its output
+            with suppress(OSError):  # it has ended: so does its output
                 cast(IO[bytes], process.stdin).write(f"{name}\n".encode())
             is_there = bool(cast(IO[bytes], process.stdout).readline())
             with self._changed:
@@ -103,12 +102,6 @@ class Helpers:
         if name in AFTER_A_STEP:
             return "a step" not in unfinished
         return name != "a step" or unfinished <= LAST.keys()
-
-
-def _start() -> subprocess.Popen[bytes]:
-    words = [sys.executable, "-m", "gossip", "warmup", "--helper"]
-    pipe = subprocess.PIPE
-    return subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
 
 
 def missing() -> list[str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import platform
-import resource
 import shutil
 import subprocess
 import sys
@@ -24,8 +23,9 @@ from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
 from gossip.net.tcp import missing_guards, source_address
 from gossip.observe import sync
+from gossip.platforms import IS_WINDOWS, shell
+from gossip.platforms.limits import available_cores, available_memory, load_average, open_files_limits
 from gossip.spec import Experiment
-from gossip.util.limits import available_cores, available_memory
 
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
@@ -60,6 +60,15 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
         yield Finding("system", WARN, missing, "join only swarms that you trust, or use gossip node --listen none")
 
 
+def check_firewall(endpoint: str) -> Iterator[Finding]:
+    """On Windows, whose firewall is on by default, how to open a node's port. endpoint: tcp://HOST:PORT, or none."""
+    port = endpoint.rpartition(":")[2]
+    if IS_WINDOWS and port.isdigit():
+        found = "Windows blocks incoming connections until you allow them; joining a swarm works without"
+        found += "" if int(port) else ". A rule needs a fixed port: --listen 7700"
+        yield Finding("firewall", UNKNOWN, found, shell.allow_port(int(port) or 7700))
+
+
 def _python() -> Finding:
     found = f"{platform.python_version()} at {sys.executable}"
     if sys.version_info[:2] < PYTHON_MIN:
@@ -90,7 +99,7 @@ def _processor() -> Finding:
 
 def _cores() -> Finding:
     cores, all_cores = available_cores(), os.cpu_count() or 1
-    load = os.getloadavg()[0]  # of the whole machine, not of the cores that this process may use
+    load = load_average()  # of the whole machine, not of the cores that this process may use
     found = f"{cores} available{f' of {all_cores}' if cores < all_cores else ''}, load {load:.1f}"
     if load > all_cores:
         return Finding("cores", WARN, f"{found}: others keep them busy", "top -o %CPU")
@@ -102,7 +111,9 @@ def _memory(experiment: Experiment | None) -> Finding:
     found = f"{free / 1e9:.1f} GB free, a node takes about {needed / 1e9:.2f} GB"
     if free >= 2 * needed:
         return Finding("memory", OK, found)
-    if free < psutil.virtual_memory().available:  # a container's or service's limit: more swap would not help
+    if IS_WINDOWS:
+        fix = "close other programs; taskmgr shows which use the most"
+    elif free < psutil.virtual_memory().available:  # a container's or service's limit: more swap would not help
         fix = "docker run --memory 4g, or MemoryMax=4G in the unit: the limit is this container's or service's"
     elif free < needed:
         fix = "sudo fallocate -l 2G /swap && sudo mkswap /swap && sudo swapon /swap"
@@ -156,7 +167,8 @@ def _disk(parent: Path) -> Finding:
         return Finding("disk", BAD, f"{parent}: {error.strerror}", f"mkdir -p {parent}")
     found = f"{free / 1e9:.1f} GB free at {parent}"
     if free < DISK_MIN:
-        return Finding("disk", BAD if free < DISK_BAD else WARN, found, f"du -xh {parent} | sort -h | tail")
+        fix = "cleanmgr" if IS_WINDOWS else f"du -xh {parent} | sort -h | tail"
+        return Finding("disk", BAD if free < DISK_BAD else WARN, found, fix)
     return Finding("disk", OK, found)
 
 
@@ -171,7 +183,8 @@ def _disk_speed(parent: Path) -> Finding:
             sync(file.fileno())
             synced_s = time.perf_counter() - began - written_s
     except OSError as error:
-        return Finding("disk speed", BAD, f"{parent}: {error.strerror}", f"chmod u+w {parent}, or --run-dir elsewhere")
+        fix = "change to a folder of your own" if IS_WINDOWS else f"chmod u+w {parent}"
+        return Finding("disk speed", BAD, f"{parent}: {error.strerror}", f"{fix}, or --run-dir elsewhere")
     rate = TEST_BYTES / (written_s + synced_s)
     found = f"{rate / 1e6:,.0f} MB/s, 16 MB on the disk after {written_s + synced_s:.2f} s"
     slow = synced_s > SLOW_FSYNC_S
@@ -185,7 +198,7 @@ def _kernel_cache() -> Finding:
             "kernel cache",
             WARN,
             f"{folder.parent} is temporary; whenever it has been emptied, a start takes half a minute",
-            "export NUMBA_CACHE_DIR=FOLDER, one that stays and that you can write to",
+            f"{shell.set_variable('NUMBA_CACHE_DIR', 'FOLDER')}, one that stays and that you can write to",
         )
     return Finding("kernel cache", OK, str(folder))
 
@@ -215,10 +228,10 @@ def _data(experiment: Experiment | None) -> Finding:
 
 
 def _open_files() -> Finding:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft, hard = open_files_limits()
     found = f"{soft} at most"
     if soft < FILES_MIN:
-        wanted = FILES_MIN if hard == resource.RLIM_INFINITY else min(hard, FILES_MIN)
+        wanted = min(hard, FILES_MIN)
         return Finding("open files", BAD if soft < FILES_BAD else WARN, found, f"ulimit -n {wanted}")
     return Finding("open files", OK, found)
 
@@ -227,7 +240,7 @@ def _clock() -> Finding:
     """The wall clock decides when tickets expire; nothing else depends on it."""
     newest = max(path.stat().st_mtime for path in Path(__file__).parents[1].rglob("*.py"))
     now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
-    fix = "sudo timedatectl set-ntp true"
+    fix = shell.SET_CLOCK
     if time.time() < newest - 86_400:
         return Finding("clock", BAD, f"{now}: before this program was installed", fix)
     synchronized = _said(["timedatectl", "show", "-p", "NTPSynchronized", "--value"])

@@ -6,6 +6,7 @@ the launcher ends, the nodes leave in order and end too. If it kills a node, the
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import signal
 import subprocess
@@ -23,13 +24,15 @@ from gossip.errors import GossipError, cause
 from gossip.history import COMPLETED, NodeHistory
 from gossip.identity.owner import OwnerKey
 from gossip.observe import Event, EventFile, parse_event, strict_json
+from gossip.platforms.limits import available_cores
+from gossip.platforms.processes import terminate
+from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses, tell
-from gossip.process.processes import last_lines, on_signals
+from gossip.process.processes import last_lines
 from gossip.runs import RunFolder
 from gossip.runs.node_result import has_model
 from gossip.spec import Experiment
 from gossip.ui.console import TROUBLES, SwarmConsole, command_note
-from gossip.util.limits import available_cores
 
 # Time for nodes that were told to leave; then they are killed. It is longer than their own limits for finishing a step,
 # writing to a slow disk and the last evaluation (first value), and for the last backup (second, where there is one).
@@ -78,7 +81,10 @@ class Launcher:
         self.ticket = ""
         # [(condition, action)]: each action is done once its condition holds, in this order. The demo uses it.
         self.schedule: list[tuple[Callable[[], bool], Callable[[], None]]] = []
+        # So many more nodes start with the others, but join only at `admit`: starting beside a run can take very long.
+        self.latecomers = 0
         self._processes = AttachedProcesses()
+        self._unadmitted: list[str] = []
         self._have_begun = False
         self._has_complained = False
         self._data_ready_at = 0.0
@@ -131,7 +137,7 @@ class Launcher:
 
         stops_on: signals on which the nodes leave in order.
         """
-        began = time.monotonic()
+        began = time.perf_counter()
         self.prepare()
         with on_signals(self._on_signal, *stops_on), self.console:
             try:
@@ -139,13 +145,15 @@ class Launcher:
                 self.watch()
             finally:
                 self.end_all()
+                self._log.close()
         if self.was_stopped and not self.survivors():
             print("gossip: stopped before any node had saved a model", file=sys.stderr)
             sys.exit(128 + self._stop_signal)
-        nodes, survivors = list(self.children.values()), self.survivors()
+        nodes = [child for child in self.children.values() if child.name not in self._unadmitted]
+        survivors = self.survivors()
         steps = 0 if self.was_stopped else alone_steps
         result = add_up(self.experiment, self.run_folder, nodes, survivors, steps)
-        result |= {"seconds_total": round(time.monotonic() - began, 2)}
+        result |= {"seconds_total": round(time.perf_counter() - began, 2)}
         self.run_folder.note(result=result)
         return result
 
@@ -154,12 +162,12 @@ class Launcher:
         from gossip.deploy.compiling import compile_kernels
 
         compile_kernels(self.console.on_warm_up, meanwhile=self._load_data)
-        self.console.say(f"kernels ready ({time.monotonic() - self._data_ready_at:.1f} s)")
+        self.console.say(f"kernels ready ({time.perf_counter() - self._data_ready_at:.1f} s)")
 
     def _load_data(self) -> None:
         from gossip.data.store import load_dataset, obtain
 
-        began = time.monotonic()
+        began = time.perf_counter()
         recipe, sample = self.experiment.recipe, self.experiment.sample
         if self.experiment.trains_while_data_arrives:
             obtain(recipe, recipe.files[0], self.experiment.node.data_dir)
@@ -174,7 +182,7 @@ class Launcher:
                 f"{self.nodes} nodes, {self.experiment.data.shards} shards: the data of shards without a "
                 "node is not used"
             )
-        self._data_ready_at = time.monotonic()
+        self._data_ready_at = time.perf_counter()
         self.console.say(f"data ready ({self._data_ready_at - began:.1f} s); preparing kernels ...")
 
     def start(self) -> None:
@@ -187,19 +195,22 @@ class Launcher:
             self._read(1.0)
             if not self._running() and not self.was_stopped:
                 raise GossipError(f"the first node could not start: {self.children['n0'].last_error()}")
-        deadline = time.monotonic() + READY_WITHIN_S
+        deadline = time.perf_counter() + READY_WITHIN_S
         for _ in range(self.nodes - 1):
-            while self._are_enough_starting() and not self.was_stopped and time.monotonic() < deadline:
+            while self._are_enough_starting() and not self.was_stopped and time.perf_counter() < deadline:
                 self._read(1.0)
             if not self.was_stopped:
                 self.add_node()
-        deadline = time.monotonic() + READY_WITHIN_S
-        while not self.was_stopped and time.monotonic() < deadline:
-            if all(child.is_ready or child.end for child in self.children.values()):
+        first = list(self.children.values())
+        for _ in range(0 if self.was_stopped else self.latecomers):
+            self.add_node(is_late=True)
+        deadline = time.perf_counter() + READY_WITHIN_S
+        while not self.was_stopped and time.perf_counter() < deadline:
+            if all(child.is_ready or child.end for child in first):
                 break
             self._read(1.0)
         self._have_begun = True
-        for child in self.children.values():
+        for child in first:
             tell(child.process, b"all are ready")
 
     def _are_enough_starting(self) -> bool:
@@ -208,11 +219,11 @@ class Launcher:
 
     def watch(self) -> None:
         """Read events and carry out `schedule`, until every node has ended."""
-        while self._running():
+        while any(child.name not in self._unadmitted for child in self._running()):
             self._read(0.25)
             while not self.was_stopped and self.schedule and self.schedule[0][0]():
                 self.schedule.pop(0)[1]()
-            if self._stop_by is not None and time.monotonic() > self._stop_by:
+            if self._stop_by is not None and time.perf_counter() > self._stop_by:
                 self.end_all()
 
     @property
@@ -232,7 +243,7 @@ class Launcher:
 
     # -- Nodes ---------------------------------------------------------------------------------------
 
-    def add_node(self) -> str:
+    def add_node(self, *, is_late: bool = False) -> str:
         """Start one more node and return its name. Ctrl-C reaches only the launcher: the node has its own group."""
         number = len(self.children)
         name, shard = f"n{number}", number % self.experiment.data.shards
@@ -240,7 +251,7 @@ class Launcher:
         folder.mkdir(parents=True)
         command = [sys.executable, "-m", "gossip", "node", "--follow", "--name", name, "--shard", str(shard)]
         command += ["--listen", f"tcp://{self.host}:0", "--run-dir", str(folder)]
-        if not self._have_begun:
+        if not self._have_begun and not is_late:
             command += ["--wait-for-others"]
         if self.ticket:  # passed through standard input, so that no list of processes shows it
             command += [str(self._joiners_spec), "--join", "-"]
@@ -249,11 +260,20 @@ class Launcher:
         threads = max(1, available_cores() // self.nodes)
         process = self._processes.start(name, command, folder / "stderr.log", threads)
         self.children[name] = LocalNode(name, shard, time.time(), process=process, folder=folder)
-        if self.ticket:
+        if is_late:
+            self._unadmitted.append(name)
+        elif self.ticket:
             tell(process, self.ticket.encode())
         if self.was_stopped:  # the signal may have come before this process was among the children
-            process.terminate()
+            terminate(process)
         return name
+
+    def admit(self) -> list[str]:
+        """Give the latecomers a ticket, and return their names."""
+        names, self._unadmitted = self._unadmitted, []
+        for name in names:
+            tell(self.children[name].process, self.ticket.encode())
+        return names
 
     def kill(self, name: str) -> None:
         """Kill a node (SIGKILL), as if it had crashed."""
@@ -263,7 +283,7 @@ class Launcher:
 
     def say_goodbye(self, name: str) -> None:
         """Ask one node to leave in order."""
-        self.children[name].process.terminate()
+        terminate(self.children[name].process)
 
     def end_all(self) -> None:
         """End all nodes that still run, so that no process is left behind: ask them to leave, then kill them."""
@@ -271,11 +291,12 @@ class Launcher:
         running = self._running()
         for child in running:
             if child.process.stdin is not None:
-                child.process.stdin.close()
-        deadline = time.monotonic() + (0.0 if self.was_stopped else self.goodbye_s)
+                with contextlib.suppress(OSError):  # it has ended, with a line unread
+                    child.process.stdin.close()
+        deadline = time.perf_counter() + (0.0 if self.was_stopped else self.goodbye_s)
         for child in running:
             try:
-                child.process.wait(max(0.0, deadline - time.monotonic()))
+                child.process.wait(max(0.0, deadline - time.perf_counter()))
             except subprocess.TimeoutExpired:
                 child.process.kill()
                 child.process.wait()
@@ -317,7 +338,7 @@ class Launcher:
             child.ended_at = time.time()
         if child.end:
             return
-        if self.was_stopped:
+        if self.was_stopped or child.name in self._unadmitted:
             child.end = "left"
             return
         child.end, words = "failed", child.last_error()
@@ -345,13 +366,13 @@ class Launcher:
 
     def _on_signal(self, number: int, frame: object) -> None:
         """The first signal makes all nodes leave in order, a second one ends them at once."""
-        now = time.monotonic()
+        now = time.perf_counter()
         if self._stop_by is None:
             self._stop_by, self._stop_signal = now + self.goodbye_s, number
         else:
             self._stop_by = min(self._stop_by, now + AT_ONCE_S)
         for child in self._running():
-            child.process.terminate()
+            terminate(child.process)
 
     def _say_stopping(self) -> None:
         """Print that the nodes stop, once. Not done in the signal's handler: it may interrupt the console in a line."""

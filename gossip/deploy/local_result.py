@@ -7,9 +7,9 @@ from statistics import fmean
 from typing import Any
 
 from gossip.history import NodeHistory
+from gossip.platforms.limits import available_memory
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
-from gossip.util.limits import available_memory
 
 
 def add_up(

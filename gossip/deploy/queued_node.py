@@ -65,7 +65,7 @@ class QueuedNode:
         self.swarm, self.number, self.place = swarm, number, swarm.nodes[number]
         self.run_folder = swarm.run(number)
         self.folder = NodeFolder(self.run_folder.parent)
-        self._began = time.monotonic()
+        self._began = time.perf_counter()
         self._is_out_of_time = self._is_leaving = False
         self.detour = detour_of(swarm)
 
@@ -95,7 +95,7 @@ class QueuedNode:
             ticket, has_state = way_in(self.swarm, self.number, jobs), self.folder.has_state()
             may_begin = not has_state and not self.swarm.ticket and is_first(self.swarm, self.number, jobs)
             begins = may_begin and (not ticket or has_tried_joining or (is_new and not has_begun(self.swarm)))
-            if begins and time.monotonic() < self._began + LISTED_WITHIN_S:
+            if begins and time.perf_counter() < self._began + LISTED_WITHIN_S:
                 self._wait(LISTED_WITHIN_S)
             elif begins:
                 self._forget_the_lost_swarm()
@@ -108,7 +108,7 @@ class QueuedNode:
                 try:
                     return self._live(experiment, ticket.text() if ticket else "")
                 except NetworkError as error:
-                    is_over = time.monotonic() > self._began + GIVE_UP_S or any(code in str(error) for code in FINAL)
+                    is_over = time.perf_counter() > self._began + GIVE_UP_S or any(code in str(error) for code in FINAL)
                     if is_over or not str(error).startswith("could not join"):
                         raise
                     print(f"{error}; looking for other members again", flush=True)

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from gossip import platforms
 from gossip.backbones.hub import CACHES
 from gossip.data.store import cache_folder
 from gossip.deploy.doctor import memory_needed
@@ -258,9 +259,8 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
 
 def require_linux(instead: str) -> None:
     """Raises SpecError on a system that has no systemd. instead: what the user can do there."""
-    if sys.platform != "linux":
-        system = "macOS" if sys.platform == "darwin" else sys.platform
-        raise SpecError(f"a service needs Linux with systemd, and this is {system}; {instead}")
+    if platforms.NAME != "Linux":
+        raise SpecError(f"a service needs Linux with systemd, and this is {platforms.NAME}; {instead}")
 
 
 def install_warnings(*, is_sandboxed: bool = True) -> list[str]:

@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from gossip.errors import NetworkError
+from gossip.platforms.files import open_descriptor, privacy_advice
 from gossip.util.text import decode
 
 SECRET_BYTES = 32
@@ -18,14 +19,14 @@ BYTES_MAX = 1024  # read from a file: enough even for one that was sent by mail,
 def create_secret(path: Path, head: str, secret: bytes) -> None:
     """Write a new file, mode 0600. Raises FileExistsError, and NetworkError where it cannot be made."""
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        fd = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise
     except OSError as error:
         raise NetworkError(
             f"{path}: cannot create the key file ({error.strerror}); choose a folder you can write"
         ) from error
-    with os.fdopen(fd, "w", encoding="ascii") as file:
+    with os.fdopen(fd, "w", encoding="ascii", newline="") as file:
         file.write(f"{head}{secret.hex()}\n")
 
 
@@ -35,7 +36,6 @@ def read_secret(path: Path, head: str, expected: str) -> bytes:
     expected: the end of the error message: what the file should be, and what to do if it is not.
     """
     try:
-        mode = path.stat().st_mode
         text = _letters_and_digits(decode(path.read_bytes()[:BYTES_MAX]))
         secret = bytes.fromhex(text.removeprefix(_letters_and_digits(head)))
     except OSError as error:
@@ -46,8 +46,8 @@ def read_secret(path: Path, head: str, expected: str) -> bytes:
         secret, text = b"", ""
     if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(head)):
         raise NetworkError(f"{path}: not {expected}")
-    if mode & 0o077:
-        raise NetworkError(f"{path}: other users can read this secret key; run: chmod 600 {path}")
+    if advice := privacy_advice(path):
+        raise NetworkError(f"{path}: other users can read this secret key; {advice}")
     return secret
 
 

@@ -21,8 +21,10 @@ import msgspec
 from gossip.errors import SpecError, cause
 from gossip.identity.phrase import SECRET_BYTES, phrase_of
 from gossip.observe import write_atomically
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.folders import user_config
+from gossip.platforms.locks import Lock
 from gossip.protocol.interface.messages import NAME_CHARS_MAX, is_name
-from gossip.util.locks import Lock
 
 FORMAT = 1
 
@@ -67,7 +69,7 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def identity_file() -> Path:
-    return Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "gossip" / "identity.json"
+    return user_config() / "identity.json"
 
 
 def read_person() -> Person | None:
@@ -124,7 +126,7 @@ class NodeNumber:
 def _free(path: Path) -> Lock | None:
     """The lock on a number's file, unless a node has that number. Raises OSError."""
     try:
-        lock = Lock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+        lock = Lock(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600))
     except BlockingIOError:
         return None
     run = path.read_text(encoding="utf-8", errors="surrogateescape")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 import sys
 import tempfile
 from functools import cache
@@ -19,6 +18,7 @@ from numba.core.caching import FunctionCache
 from numba.core.config import reload_config
 
 from gossip.errors import GossipError
+from gossip.platforms.folders import is_own_temporary, user_temporary
 
 TEMPORARY_NAME = "gossip-kernels"
 TEMPORARY_MAX = 100  # numbers to try behind that name: other users may have taken some of them
@@ -82,10 +82,9 @@ def _temporary_folder() -> Path:
     """
     with contextlib.suppress(OSError):
         for number in range(TEMPORARY_MAX):
-            path = Path(tempfile.gettempdir(), f"{TEMPORARY_NAME}-{os.geteuid()}-{number}")
+            path = Path(f"{user_temporary(TEMPORARY_NAME)}-{number}")
             with contextlib.suppress(FileExistsError):
                 path.mkdir(mode=0o700)
-            found = path.lstat()  # of a link itself, not of its target
-            if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o077:
+            if is_own_temporary(path):
                 return path
     raise GossipError(f"there is no folder for compiled kernels, not even in {tempfile.gettempdir()}: {REMEDY}")

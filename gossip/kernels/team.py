@@ -17,13 +17,14 @@ from numba.extending import intrinsic
 
 from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, address
+from gossip.platforms.limits import YIELD_FUNCTION
 
 ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # places in `flags`, a cache line apart
 TEAM_MAX = 64  # threads; from PARKED on `flags` has a number for each
 SPINS = 20_000  # of a thread that waits for the next step, about 100 us, before it sleeps
 SPINS_AT_ONCE = 500  # of a thread at a barrier, before it offers its core to others
 
-give_way = types.ExternalFunction("sched_yield", types.int32())
+give_way = types.ExternalFunction(YIELD_FUNCTION, types.int32())
 
 
 @intrinsic

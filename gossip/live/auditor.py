@@ -90,11 +90,11 @@ class Auditor(SwarmClient):
             return Shown(number, why=why)
         status = self._status_of(seen.update.key)
         step_s = status.samples / max(1, status.step) / status.samples_per_s if status.samples_per_s else 0.0
-        began = time.monotonic()
+        began = time.perf_counter()
         first = self._first(seen.update.key, number, min(max(FIRST_S, STEPS_WAITED * step_s), FREE_S))
         if isinstance(first, str):
             return Shown(number, why=REASONS.get(first, first))
-        seconds = time.monotonic() - began
+        seconds = time.perf_counter() - began
         body = self._rest(seen.update.key, number, first)
         if isinstance(body, str):
             return Shown(number, why=body)
@@ -153,7 +153,7 @@ class Auditor(SwarmClient):
     def _status_of(self, key: bytes) -> Status:
         """What a linked member says of itself: others could make it claim anything. Nothing if it does not tell."""
 
-        asked_at = time.monotonic()
+        asked_at = time.perf_counter()
 
         def has_told() -> bool:
             seen = self.members.get(key)
@@ -165,14 +165,14 @@ class Auditor(SwarmClient):
 
     def _first(self, key: bytes, number: int, patience_s: float) -> bytes | str:
         """The first piece, or why there is none: the code of a refusal, or a sentence."""
-        deadline = time.monotonic() + FREE_S
+        deadline = time.perf_counter() + FREE_S
         while True:
             (reply,) = self._fetcher.ask(key, {0: WorkRequest(number, 0)}, patience_s)
             if reply is None and key not in self._linked:
                 return "the link to it was lost; try again"
             if reply is None:
                 return f"it does not answer within {patience_s:g} s; older versions cannot be audited"
-            if reply.refusal != "BUSY" or time.monotonic() > deadline:
+            if reply.refusal != "BUSY" or time.perf_counter() > deadline:
                 return reply.refusal or reply.body
             self._fetcher.wait(key, AGAIN_S)
 

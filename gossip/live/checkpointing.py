@@ -108,7 +108,7 @@ class Checkpointing:
         noted |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": notes}
         path = self._checkpoints.save(state.counters["steps"], state.arrays, noted)
         if self._backup is not None:
-            self._backup.on_checkpoint(path, time.monotonic())
+            self._backup.on_checkpoint(path, time.perf_counter())
         return path.stat().st_size
 
     def save_last(self, notes: dict[str, Any], why_not: str) -> None:

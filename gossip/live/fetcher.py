@@ -69,7 +69,7 @@ class Fetcher:
 
     def poll(self, timeout_s: float) -> list[Reply]:
         """The replies that have arrived. Waits for the first event of any sort, `timeout_s` at most."""
-        if not self._linked and (now := time.monotonic()) >= self._dial_at:
+        if not self._linked and (now := time.perf_counter()) >= self._dial_at:
             self._dial_at = now + DIAL_EVERY_S
             for address, key in self._seeds:
                 self.dial(key, address)
@@ -89,8 +89,8 @@ class Fetcher:
 
     def wait(self, peer: bytes, seconds: float) -> None:
         """Keep the links served for so long, or until the one to `peer` is lost. Late replies are dropped."""
-        deadline = time.monotonic() + seconds
-        while self._transport.is_up(peer) and (now := time.monotonic()) < deadline:
+        deadline = time.perf_counter() + seconds
+        while self._transport.is_up(peer) and (now := time.perf_counter()) < deadline:
             self.poll(deadline - now)
 
     def ask(self, peer: bytes, requests: Mapping[int, Message], timeout_s: float) -> list[Reply | None]:
@@ -101,8 +101,8 @@ class Fetcher:
         for request in requests.values():
             self.send(peer, request)
         replies: dict[int, Reply] = {}
-        deadline = time.monotonic() + timeout_s
-        while len(replies) < len(requests) and self._transport.is_up(peer) and (now := time.monotonic()) < deadline:
+        deadline = time.perf_counter() + timeout_s
+        while len(replies) < len(requests) and self._transport.is_up(peer) and (now := time.perf_counter()) < deadline:
             arrived = self.poll(deadline - now)
             replies |= {reply.number: reply for reply in arrived if reply.peer == peer and reply.number in requests}
         return [replies.get(number) for number in requests]
@@ -123,9 +123,9 @@ class Fetcher:
         the caller has already. prefix_bytes: so many precede the piece in each payload, and are dropped.
         """
         content = bytearray(beginning)
-        began = grew_at = time.monotonic()
+        began = grew_at = time.perf_counter()
         while len(content) < size and self._transport.is_up(peer):
-            if time.monotonic() > min(began + timeouts.total_s, grew_at + timeouts.stalled_s):
+            if time.perf_counter() > min(began + timeouts.total_s, grew_at + timeouts.stalled_s):
                 break
             requests = dict(map(request_at, range(len(content), size, PIECE_BYTES)[:WINDOW]))
             had = len(content)
@@ -134,7 +134,7 @@ class Fetcher:
                     break
                 content += reply.body[prefix_bytes:]
             if len(content) > had:
-                grew_at = time.monotonic()
+                grew_at = time.perf_counter()
             else:
                 self.wait(peer, timeouts.retry_s)
         return bytes(content)

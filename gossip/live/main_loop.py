@@ -77,7 +77,7 @@ class MainLoop:
             has_own_optimizer=is_loop,
             parameters=replica.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
-            keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.monotonic()),
+            keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.perf_counter()),
             **own,
         )
         self._chunk_workers = data(self._post)
@@ -97,7 +97,7 @@ class MainLoop:
             sign=signer.sign,
         )
         transport.use_keys(self.engine.node.keys)
-        self._thanks = Keeper(addresses.folder, signer, time.monotonic())
+        self._thanks = Keeper(addresses.folder, signer, time.perf_counter())
 
     def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
         """Take part until the node has left the swarm.
@@ -118,7 +118,7 @@ class MainLoop:
                 raise failure
             self.engine.tick_if_due()
             for job_if_due in (self._addresses.job_if_due, self._thanks.job_if_due):
-                if job := job_if_due(self.engine.node, time.monotonic()):
+                if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.on_saver(job)
             self._outages.report(self._transport.meeting_outages())
             each_round()
@@ -166,4 +166,4 @@ def ticket_of(entry: Entry, transport: ZmqTransport) -> str:
 class _MonotonicClock:
     @staticmethod
     def now() -> float:
-        return time.monotonic()
+        return time.perf_counter()

@@ -57,8 +57,8 @@ class MemberFiles:
 
         choose: the file to ask a member for, by the chunks it has.
         """
-        deadline = time.monotonic() + WITHIN_S
-        while time.monotonic() < deadline:
+        deadline = time.perf_counter() + WITHIN_S
+        while time.perf_counter() < deadline:
             for peer, held in list(self._held.items()):
                 chosen = choose(held) if peer not in self._distrusted else None
                 if chosen is None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import time
 from dataclasses import replace
 from functools import partial
@@ -40,6 +39,9 @@ from gossip.net.ledger import Ledger
 from gossip.net.tcp import missing_guards
 from gossip.net.tickets import swarm_id
 from gossip.observe import Console
+from gossip.platforms import shell
+from gossip.platforms.limits import Cores
+from gossip.platforms.pipes import standard_input
 from gossip.privacy.head import head_from_sums
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
@@ -52,7 +54,6 @@ from gossip.training.building import model_of
 from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
-from gossip.util.limits import Cores
 
 LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
 STEP_PATIENCE_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
@@ -106,7 +107,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if past is not None:
             check_port(machine.endpoint, live.transport.endpoint, past, options, notify)
         if options.follow:
-            live.transport.watch(sys.stdin.fileno(), lambda: on_standard_input(stop))
+            live.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
             if options.run_dir is not None:
                 stack.enter_context(EarlyTraffic(options.run_dir).reporting(lambda: _line_bytes(live.ledger).values()))
         elif missing := missing_guards():
@@ -180,7 +181,7 @@ def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) 
         raise SpecError(f"{running}: this secret's first node runs there; add others with --join")
     console.say(
         f"{running} trains this experiment already; this node begins a swarm of its own. To add it to that one "
-        f"instead: gossip node --join TICKET, which gossip ticket {running} prints"
+        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(running)} prints"
     )
 
 
@@ -228,7 +229,7 @@ class _TrainingNode:
         )
         self.stop.arm(self.transport.wake)
         if self.options.follow:
-            self.transport.watch(sys.stdin.fileno(), self._on_standard_input)
+            self.transport.watch(standard_input().fileno(), self._on_standard_input)
         # Only now: a node that joins with this ticket must get an answer.
         self.console.on_ticket(ticket_of(self.entry, self.transport))
         if not self.entry.seeds and not self.options.open_port and (note := ticket_note([self.transport.address])):
@@ -267,7 +268,7 @@ class _TrainingNode:
             classes = self.entry.experiment.recipe.classes
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
-            queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.monotonic())
+            queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.perf_counter())
             fields = fields | _line_bytes(self.ledger) | {"queue_s": round(queue_s, 3)}
         self.observe(name, fields)
 
@@ -397,10 +398,10 @@ class _TrainingNode:
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
     """On all held-out samples, or after a request to stop those that LAST_EVALUATION_S allows."""
-    began = time.monotonic()
+    began = time.perf_counter()
     parts = []
     for part in trainer.evaluate_in_slices():
         parts.append(part)
-        if stop.reason is not None and time.monotonic() > began + LAST_EVALUATION_S:
+        if stop.reason is not None and time.perf_counter() > began + LAST_EVALUATION_S:
             break
     return Evaluation.of_all(parts) if parts else None

@@ -21,12 +21,13 @@ from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.account import account_in
 from gossip.data.sources.features import is_word, source_of
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.store import Dataset, cache_of, find_here, load_dataset, obtain
+from gossip.data.store import CHOOSE_CACHE, Dataset, cache_of, find_here, load_dataset, obtain
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
 from gossip.live.shared_data import shared_by_members
 from gossip.net.transport import ZmqTransport
+from gossip.platforms.limits import available_memory
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
@@ -36,7 +37,6 @@ from gossip.spec.own_data import Prepared
 from gossip.spec.private_data import Guarantee, guarantee_of
 from gossip.spec.units import bytes_of, share_of
 from gossip.util.atomic_files import write_atomically
-from gossip.util.limits import available_memory
 
 ADVISED = 0.01  # to be shared of one's own data: with one class each, 89 instead of 79 % (analysis/RESULTS.md)
 SAMPLED = 1_000  # files of a folder, to see whether it holds pictures
@@ -231,7 +231,7 @@ def open_data(
     except OSError as error:
         raise DataError(
             f"{cache_of(recipe)}: the data cannot be written there ({cause(error)}); make room, or name another "
-            "folder: export GOSSIP_CACHE=FOLDER"
+            f"folder: {CHOOSE_CACHE}"
         ) from error
     if experiment.trains_while_data_arrives:
         return ChunkedData(experiment, manifest, files)

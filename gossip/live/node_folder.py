@@ -8,7 +8,6 @@ ticket and the key, is not finished, and is not in use. Knows files; does not kn
 from __future__ import annotations
 
 import contextlib
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,7 +17,7 @@ from typing import Any
 import msgspec
 
 from gossip import spec
-from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError
+from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError, cause
 from gossip.identity.key_files import create_secret
 from gossip.identity.person import NodeNumber, read_person
 from gossip.net.dialing import Detour
@@ -26,6 +25,7 @@ from gossip.net.join import JOIN_TIMEOUT_S
 from gossip.net.security import KEY_FILE_HEAD, KeyPair, load_keys, load_or_create_keys
 from gossip.net.shared_secret import SharedSecret
 from gossip.net.tickets import SEEDS_MAX, Ticket, swarm_id
+from gossip.platforms import shell
 from gossip.privacy.gaussian import Budget
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
@@ -146,11 +146,14 @@ class Home:
 
     def leave(self) -> None:
         """Unlock the folder. One made for a run that could not begin is removed."""
-        if self.made is not None and [file.name for file in self.made.iterdir()] == [RunLock.NAME]:
+        is_unused = self.made is not None and [file.name for file in self.made.iterdir()] == [RunLock.NAME]
+        if self.made and is_unused:
             (self.made / RunLock.NAME).unlink()
-            self.made.rmdir()
         if self.lock is not None:
             self.lock.release()
+        if self.made and is_unused:  # only now, since Windows keeps a deleted file until it is closed
+            with contextlib.suppress(OSError):  # another process has taken the folder
+                self.made.rmdir()
 
 
 def find_home(
@@ -209,7 +212,7 @@ def _passed_over(
     has_name &= run.notes().get("node", {}).get("brought", "") == brought
     if not (ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name):
         return ""
-    resume = f"gossip node --run-dir {shlex.quote(str(run.path))}"
+    resume = f"gossip node --run-dir {shell.quote(run.path)}"
     return f"{str(why).rpartition('; ')[0] or why}; so a new run begins. To resume that one: {resume}"
 
 
@@ -259,7 +262,7 @@ class Addresses:
             write_swarm_file(run.path, content)
         except OSError as error:
             raise SpecError(
-                f"{run.path}: cannot be written ({error.strerror}); make room or choose another folder"
+                f"{run.path}: cannot be written ({cause(error)}); make room or choose another folder"
             ) from error
 
     @property
@@ -329,7 +332,7 @@ def _home_at(
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise SpecError(f"{path}: cannot make the run's folder ({error.strerror}); choose another") from error
+        raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
     run, lock = RunFolder(path), _locked(path)
     try:
         run.clear_if_half_made()
@@ -351,7 +354,7 @@ def _locked(path: Path) -> RunLock:
     except BlockingIOError as error:
         raise SpecError(f"{path}: another process runs in this folder; stop it, or choose another --run-dir") from error
     except OSError as error:
-        raise SpecError(f"{path}: cannot be written ({error.strerror}); choose another folder") from error
+        raise SpecError(f"{path}: cannot be written ({cause(error)}); choose another folder") from error
 
 
 def _runs_newest_first(under: Path) -> Iterator[Path]:

@@ -6,7 +6,6 @@ A member's own data are read again. What the swarm's form cannot take of them is
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +15,7 @@ from gossip.data.class_names import further_classes
 from gossip.errors import NetworkError, SpecError
 from gossip.live.node_folder import NodeOptions, Past
 from gossip.live.node_start import as_before
+from gossip.platforms import shell
 from gossip.spec.changed_data import note_on_kept_data
 from gossip.spec.members_data import Own
 from gossip.spec.own_data import Prepared, is_prepared
@@ -29,7 +29,7 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
     options, recipe = as_before(given, past), past.experiment.recipe
     for key in TOLD:
         if (value := getattr(options, key)) and not getattr(given, key):
-            say(f'--{key} {shlex.quote(value)} is kept from the last start; --{key} "" removes it')
+            say(f'--{key} {shell.quote(value)} is kept from the last start; --{key} "" removes it')
     if not recipe.is_own:
         if given.budget:
             raise SpecError(f"--epsilon: {past.run.path} trains on data that all members get; leave it out")
@@ -85,7 +85,7 @@ def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: C
 
 def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -> str:
     """With the --classes and --time of the first start, where they were not typed again."""
-    command = given.anew or shlex.join(["gossip", "node", options.brought or "DATA", "--fresh"])
+    command = given.anew or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
     if not command.endswith(" --fresh") or " --join " in command:
         return command
     train = past.experiment.train
@@ -94,7 +94,7 @@ def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -
     if options.budget and not given.budget and not given.share:
         kept |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
     words = [word for name, value in kept.items() if value and f" {name}" not in command for word in (name, value)]
-    return command.removesuffix("--fresh") + shlex.join([*words, "--fresh"])
+    return command.removesuffix("--fresh") + shell.join([*words, "--fresh"])
 
 
 def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[str], object]) -> Own | None:
@@ -103,7 +103,7 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
         return None
     if before and Path(options.brought).exists():
         return Own(data=Path(options.brought), label=before["label"], known=before["same_as"], say=say)
-    again = f"gossip node DATA --run-dir {shlex.quote(str(options.run_dir or 'RUN'))}"
+    again = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
     say(f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {again}")
     return None
 

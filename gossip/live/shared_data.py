@@ -24,7 +24,7 @@ def shared_by_members(
     seeds: (address, key) of members. What else they send is put back for the engine.
     """
     shared, taken, kept = SharedSamples((), 0), list[bytes](), list[WireEvent]()
-    heard_at = time.monotonic()
+    heard_at = time.perf_counter()
 
     def carry_out(effects: list[ev.Effect]) -> None:
         for effect in effects:
@@ -36,18 +36,18 @@ def shared_by_members(
     def on_other(event: WireEvent) -> None:
         nonlocal heard_at
         if isinstance(event, FramesReceived) and isinstance(message := message_in(event), SharedList):
-            heard_at = time.monotonic()
+            heard_at = time.perf_counter()
             carry_out(shared.on_list(event.peer, message, heard_at))
             return
         kept.append(event)
         if isinstance(event, LinkDown):
-            carry_out(shared.on_link_down(event.peer, time.monotonic()))
+            carry_out(shared.on_link_down(event.peer, time.perf_counter()))
 
     fetcher = Fetcher(transport, spec_hash, PayloadKind.SHARED, on_other, seeds)
-    while (now := time.monotonic()) < heard_at + (QUIET_S if taken else WITHIN_S):
+    while (now := time.perf_counter()) < heard_at + (QUIET_S if taken else WITHIN_S):
         carry_out(shared.on_tick(now))
         for reply in fetcher.poll(QUIET_S / 4):
-            heard_at = time.monotonic()
+            heard_at = time.perf_counter()
             carry_out(shared.on_piece(reply.peer, reply.number, reply.body, heard_at, ()))
     transport.put_back(kept)
     return tuple(taken)

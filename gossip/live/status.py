@@ -161,7 +161,7 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
         "bytes_received": status.bytes_received,
         "command": status.command,
         # Members share the run's clock: a status we have from others is as old as its reading is behind the latest.
-        "heard_s": round(time.monotonic() - seen.at + (0.0 if seen.is_first_hand else latest_s - status.run_s), 1),
+        "heard_s": round(time.perf_counter() - seen.at + (0.0 if seen.is_first_hand else latest_s - status.run_s), 1),
     }
 
 

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
+import socket
 import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from gossip.errors import NetworkError
+from gossip.platforms.pipes import redirect_to_null, standard_input
+from gossip.platforms.signals import hangup_signals, on_signals
 
 SHOW_CURSOR = b"\x1b[?25h"  # terminal code; the live table hides the cursor
 
 
 def on_standard_input(stop: StopButton) -> bool:
     """Read from the launcher, which holds the other end. True if it wrote something; if it is gone, stop."""
-    if os.read(sys.stdin.fileno(), 4096):
+    if standard_input().read():
         return True
     stop.press("the launcher is gone")
     return False
@@ -25,13 +29,12 @@ def on_standard_input(stop: StopButton) -> bool:
 
 def wait_to_be_stopped() -> NoReturn:
     """Do nothing until SIGINT or SIGTERM comes, then end the process with status 0."""
-    heard, told = os.pipe()
-    os.set_blocking(told, False)
-    signal.set_wakeup_fd(told)  # signal.pause() would miss one that comes just before it
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda number, frame: None)
-    print("waits to be stopped", flush=True)
-    os.read(heard, 1)
+    heard, told = socket.socketpair()
+    told.setblocking(False)
+    signal.set_wakeup_fd(told.fileno())  # signal.pause() would miss one that comes just before it
+    with on_signals(lambda number, frame: None, signal.SIGINT, signal.SIGTERM):
+        print("waits to be stopped", flush=True)
+        heard.recv(1)
     sys.exit(0)
 
 
@@ -42,14 +45,13 @@ class StopButton:
         self.reason: str | None = None
         self.pressed_at: float | None = None  # seconds, monotonic
         self._wake: Callable[[], None] | None = None
-        self._before: dict[int, Any] = {}
+        self._handlers = contextlib.ExitStack()
 
     def __enter__(self) -> StopButton:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
+        self._handlers.close()
 
     def arm(self, wake: Callable[[], None]) -> None:
         """From now on the first signal requests an orderly shutdown, and a second one ends the process at once.
@@ -60,24 +62,20 @@ class StopButton:
         self._wake = wake
         if threading.current_thread() is not threading.main_thread():
             return
-        # nohup has a node stay when its terminal is closed.
-        hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
-        numbers = (signal.SIGINT, signal.SIGTERM, *hangup)
-        self._before = {number: signal.signal(number, self._on_signal) for number in numbers}
+        self._handlers.enter_context(on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM, *hangup_signals()))
 
     def press(self, reason: str) -> None:
         """Request an orderly shutdown. Raises NetworkError before `arm`, when there is nothing to shut down."""
-        self.pressed_at = self.pressed_at or time.monotonic()
+        self.pressed_at = self.pressed_at or time.perf_counter()
         self.reason = self.reason or reason
         if self._wake is None:
             raise NetworkError(f"{reason}: this node had not begun")
         self._wake()
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if number == signal.SIGHUP:  # nobody reads any more: without this, the next line that is printed fails
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, 1)
-            os.dup2(nowhere, 2)
+        if number in hangup_signals():  # nobody reads any more: without this, the next line that is printed fails
+            redirect_to_null(1)
+            redirect_to_null(2)
         if self.reason is not None:
             os.write(2, SHOW_CURSOR + b"\nstopped at once\n" if os.isatty(2) else b"stopped at once\n")
             os._exit(128 + number)

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any
 
 from gossip.kernels.denormals import flush_denormals
+from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
 from gossip.training.effect_stages import Stage, Stages, Where, ends_here
@@ -128,11 +129,11 @@ class LiveWorkers:
         """The same stage, with its CPU time measured."""
 
         def work(value: Any) -> Any:
-            began = time.thread_time()
+            began = thread_time()
             try:
                 return stage.work(value)
             finally:
-                spent_s, exchanges = time.thread_time() - began, self._trainer.exchange_cpu
+                spent_s, exchanges = thread_time() - began, self._trainer.exchange_cpu
                 if stage.where is Where.TRAINER:
                     exchanges.trainer_s += spent_s
                 else:
@@ -170,7 +171,7 @@ class LiveWorkers:
             wait_s = None
             if mailbox.empty():
                 self._wake_if_due()
-                if self._is_stepping and (wait_s := self._step_at - time.monotonic()) <= 0:
+                if self._is_stepping and (wait_s := self._step_at - time.perf_counter()) <= 0:
                     self._step()
                     continue
             try:
@@ -187,7 +188,7 @@ class LiveWorkers:
                 self._exchange_jobs.popleft()
 
     def _step(self) -> None:
-        self._step_at = time.monotonic() + self._step_s_min
+        self._step_at = time.perf_counter() + self._step_s_min
         if (report := self._trainer.advance()) is not None:
             if isinstance(report, ev.TrainingFailed):
                 self._is_stepping, self.has_diverged = False, True
@@ -195,12 +196,12 @@ class LiveWorkers:
 
     def _exchange_in_place(self, stages: list[Stage]) -> None:
         """Run all stages of an exchange's effect, whatever thread they name."""
-        began = time.thread_time()
+        began = thread_time()
         value: Any = None
         for stage in stages:
             if ends_here(value := stage.work(value)):
                 break
-        self._trainer.exchange_cpu.trainer_s += time.thread_time() - began
+        self._trainer.exchange_cpu.trainer_s += thread_time() - began
         self._answer_soon(value)
 
     def _answer_soon(self, event: ev.Input) -> None:
@@ -240,9 +241,9 @@ def _timed(stage: Stage) -> Stage:
     """The same stage of an evaluation, whose answer says how long it took."""
 
     def work(value: Any) -> Any:
-        began, cpu_began = time.monotonic(), time.thread_time()
+        began, cpu_began = time.perf_counter(), thread_time()
         answer = stage.work(value)
-        seconds = min(time.monotonic() - began, SLOWDOWN_MAX * (time.thread_time() - cpu_began))
+        seconds = min(time.perf_counter() - began, SLOWDOWN_MAX * (thread_time() - cpu_began))
         return replace(answer, seconds=seconds) if isinstance(answer, ev.Evaluated) else answer
 
     return Stage(stage.where, work)

@@ -35,11 +35,11 @@ class Progress:
     def __init__(self, notify: Callable[[str], object], stalled_s: float) -> None:
         self._notify, self._stalled_s = notify, stalled_s
         self._state: object = None
-        self._changed_at = self._told_at = time.monotonic()
+        self._changed_at = self._told_at = time.perf_counter()
 
     def goes_on(self, state: object, notice: str) -> bool:
         """False once `state` has stayed the same for `stalled_s`."""
-        now = time.monotonic()
+        now = time.perf_counter()
         if state != self._state:
             self._state, self._changed_at = state, now
         if now > self._told_at + NOTICE_EVERY_S:
@@ -96,7 +96,7 @@ class Download:
             self._sources.clear()
 
     def _ask(self, peer: bytes, source: _Source) -> None:
-        if (now := time.monotonic()) > min(source.asked.values(), default=now) + SILENT_S:
+        if (now := time.perf_counter()) > min(source.asked.values(), default=now) + SILENT_S:
             source.ask_again()
         while source.missing and len(source.asked) < source.window and now >= source.ask_at:
             source.asked[index := source.missing.popleft()] = now
@@ -128,7 +128,7 @@ class Download:
     def _on_reply(self, reply: Reply, source: _Source) -> None:
         if (asked_at := source.asked.pop(reply.number, None)) is None:
             return
-        now = time.monotonic()
+        now = time.perf_counter()
         is_quick = reply.refusal is None and now < asked_at + QUEUE_S
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
         if reply.refusal is not None:

@@ -35,7 +35,7 @@ class ExternalTrainer(LoopTrainer):
         seed: int,
         steps: int = 0,
         policy: PolicyConfig = DEFAULT_POLICY,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         """steps: that the user has made before, as this member."""
         sync = ModelSync(model, seed, steps, policy, clock)
@@ -63,7 +63,7 @@ class ExternalTrainer(LoopTrainer):
 
     @contextmanager
     def holding_mean(self, peers: Peers, within_s: float) -> Iterator[int]:
-        mirror, deadline = self.sync.mirror, time.monotonic() + within_s
+        mirror, deadline = self.sync.mirror, time.perf_counter() + within_s
         with self.lock:
             own = mirror.read()
         total, counts = own.reshape(-1, BLOCK).copy(), np.ones((own.size // BLOCK, 1), np.float32)
@@ -74,7 +74,7 @@ class ExternalTrainer(LoopTrainer):
             counts[blocks] += 1
 
         requests = [FragmentRequest(index) for index in range(self.replica.fragments)]
-        peers.download(list(peers.statuses())[:ASKED_MAX], requests, add, lambda: time.monotonic() < deadline)
+        peers.download(list(peers.statuses())[:ASKED_MAX], requests, add, lambda: time.perf_counter() < deadline)
         mirror.write(self._keep_statistics(np.divide(total, counts, out=total).ravel(), own))
         with ExitStack() as on_leaving:
             on_leaving.callback(mirror.write, own)

@@ -101,12 +101,12 @@ class LoopMember:
 
     def _frozen_difference(self) -> str:
         """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
-        found, deadline = [""], time.monotonic() + ANSWER_S
+        found, deadline = [""], time.perf_counter() + ANSWER_S
         self._node.download(
             list(self._node.statuses())[:1],
             [FragmentRequest(0, purpose=Purpose.FROZEN)],
             lambda member, index, body: found.append(self._model.frozen.difference(body)),
-            lambda: time.monotonic() < deadline,
+            lambda: time.perf_counter() < deadline,
         )
         return found[-1]
 
@@ -158,7 +158,7 @@ class LoopMember:
         self._node = BackgroundNode(
             self._trainer, msgspec.structs.replace(self._experiment, model=described), options, lock
         )
-        self._same_layout_at = time.monotonic()
+        self._same_layout_at = time.perf_counter()
 
     def _stop_for(self, unfrozen: int) -> UserModel:
         """End the node. Returns the model with these parameters too, for the next one."""
@@ -188,7 +188,7 @@ class LoopMember:
         self._sync.sync_now()
 
     def _warn_of_other_layouts(self) -> None:
-        frozen, now = self._model.frozen, time.monotonic()
+        frozen, now = self._model.frozen, time.perf_counter()
         if not frozen.unfrozen or all(map(frozen.has_layout_of, self._node.others)):
             self._same_layout_at = max(self._same_layout_at, now)
         elif now > self._same_layout_at + OTHER_LAYOUT_S:
@@ -319,7 +319,7 @@ class LoopMember:
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         """Report how this member does. A loss may be a tensor: it is read about once a second."""
-        now = time.monotonic()
+        now = time.perf_counter()
         if loss is not None and now >= self._next_loss_at:
             self._next_loss_at = now + LOSS_EVERY_S
             self._trainer.loss = float(loss.detach() if hasattr(loss, "detach") else loss)
@@ -384,14 +384,14 @@ class LoopMember:
         if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
             return
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
-        linked_at = time.monotonic()
+        linked_at = time.perf_counter()
         while not self._node.has_ended.wait(0.1) and not self._node.is_over:
             self._sync.sync_now()
             self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
             self._follow_unfreezing()
             if not self._sync.is_alone:
-                linked_at = time.monotonic()
-            elif not (self._node.cut_off_from or self._node.others) or time.monotonic() > linked_at + CUT_OFF_S:
+                linked_at = time.perf_counter()
+            elif not (self._node.cut_off_from or self._node.others) or time.perf_counter() > linked_at + CUT_OFF_S:
                 self._node.notify("no other member is left, so this one leaves before the end of the run")
                 return
 

@@ -105,7 +105,7 @@ class BackgroundNode:
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
-        self._linked_at, self._said_cut_off = time.monotonic(), False
+        self._linked_at, self._said_cut_off = time.perf_counter(), False
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -306,8 +306,8 @@ class BackgroundNode:
                 m.state == State.LEFT and not stopping.has_ended(m) for m in left
             )
             self.members = members
-        if time.monotonic() >= self._ticket_at:
-            self._ticket_at = time.monotonic() + TICKET_EVERY_S
+        if time.perf_counter() >= self._ticket_at:
+            self._ticket_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_cut_off(node.membership.cut_off_from)
         self._trainer.sync.is_alone = not node.links.up
@@ -320,8 +320,10 @@ class BackgroundNode:
         if not members:
             if self._said_cut_off:
                 self.notify("this member is no longer cut off")
-            self._linked_at, self._said_cut_off = time.monotonic(), False
-        elif not self._said_cut_off and (not self._frozen.possible or time.monotonic() > self._linked_at + RESTART_S):
+            self._linked_at, self._said_cut_off = time.perf_counter(), False
+        elif not self._said_cut_off and (
+            not self._frozen.possible or time.perf_counter() > self._linked_at + RESTART_S
+        ):
             self._said_cut_off = True
             self.notify(
                 "no link to any other member: this one is cut off, trains alone, and keeps trying to reach them"

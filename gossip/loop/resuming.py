@@ -20,6 +20,7 @@ from gossip.loop.saved_member import SavedMember
 from gossip.net.security import load_keys
 from gossip.net.tickets import parse_ticket
 from gossip.observe import read_events
+from gossip.platforms import shell
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment
@@ -63,7 +64,7 @@ def member_before(
     if running is not None and not swarm_id:
         warnings.warn(
             f"{running} trains the same already, and this begins a swarm of its own; to train together, join with the "
-            f"ticket that `gossip ticket {running}` prints",
+            f"ticket that `gossip ticket {shell.quote(running)}` prints",
             stacklevel=2,
         )
     return None

@@ -12,7 +12,6 @@ through, and the socket's monitor names those accepted and closed.
 
 from __future__ import annotations
 
-import errno
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -80,7 +79,7 @@ class Acceptor:
         try:
             return queue(self.socket, [link.routing_id, *frames])
         except zmq.ZMQError as error:
-            if error.errno != errno.EHOSTUNREACH:
+            if error.errno != zmq.EHOSTUNREACH:
                 raise
             self._found_gone.append(peer)
             return False
@@ -188,7 +187,7 @@ class Acceptor:
         try:
             is_queued = queue(self.socket, [link.routing_id, frame])
         except zmq.ZMQError as error:
-            if error.errno != errno.EHOSTUNREACH:
+            if error.errno != zmq.EHOSTUNREACH:
                 raise
             return False  # the peer did not wait for the answer
         self._intake.ledger.record("sent", "handshake", message_bytes([frame]))

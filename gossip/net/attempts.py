@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 from collections.abc import Callable, Sequence
 
 import zmq
@@ -117,7 +116,7 @@ class Attempts:
         try:
             place = detour.lead(number) if detour else number
         except OSError as error:
-            raise zmq.ZMQError(errno.EHOSTUNREACH) from error
+            raise zmq.ZMQError(zmq.EHOSTUNREACH) from error
         source_port = self._source.for_dial(number) if self._source and not detour else 0
         self.way, self.is_detour, self._has_begun = Way(Route.DIALED, place, source_port), bool(detour), False
         self.way.connect(self.socket)

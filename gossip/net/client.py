@@ -130,7 +130,7 @@ class SwarmClient:
 
     def refresh(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         """Ask all linked members for their member lists, and wait for one. Raises NetworkError where none comes."""
-        asked_at = time.monotonic()
+        asked_at = time.perf_counter()
         self._ask()
         if not self._wait(lambda: self._listed_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
@@ -184,7 +184,7 @@ class SwarmClient:
             self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some do not know the new one yet
             self._new_key, self._key = key, key.key
             self._entitled = [seen.update.key for seen in self.living()]
-        began = time.monotonic()
+        began = time.perf_counter()
         self._say_to(self._linked)
 
         there = self.living() if command.name == ROLLBACK else []
@@ -196,7 +196,7 @@ class SwarmClient:
             return [seen for seen in self.living() if seen.update.status.command < command.sequence]
 
         def everybody_knows() -> bool:
-            if is_cut_off or time.monotonic() > began + ASK_EVERY_S:
+            if is_cut_off or time.perf_counter() > began + ASK_EVERY_S:
                 self._dial_unconfirmed(missing())
             return not missing() or not (self._linked or is_cut_off)
 
@@ -212,9 +212,9 @@ class SwarmClient:
             self._dialed.add(key)
             self._dials.dial(key, addresses)
         slowest_s = max((meeting_points_s(addresses) for addresses, _ in endpoints), default=0.0)
-        deadline = time.monotonic() + WELCOME_TIMEOUT_S + slowest_s
-        while not self._linked and self._dials and time.monotonic() < deadline:
-            for event in self._transport.poll(deadline - time.monotonic()):
+        deadline = time.perf_counter() + WELCOME_TIMEOUT_S + slowest_s
+        while not self._linked and self._dials and time.perf_counter() < deadline:
+            for event in self._transport.poll(deadline - time.perf_counter()):
                 if isinstance(event, LinkRefused):
                     if not self._dials.absorbs(event):
                         refused[event.peer] = event
@@ -255,10 +255,10 @@ class SwarmClient:
 
     def _wait(self, is_so: Callable[[], bool], timeout_s: float, ask: bool = False) -> bool:
         """Process messages until `is_so()` holds (True) or time is up. ask: keep requesting the member list."""
-        deadline = time.monotonic() + timeout_s
-        ask_at = time.monotonic() + ASK_EVERY_S
+        deadline = time.perf_counter() + timeout_s
+        ask_at = time.perf_counter() + ASK_EVERY_S
         while not is_so():
-            now = time.monotonic()
+            now = time.perf_counter()
             if now >= deadline:
                 return False
             if ask and now >= ask_at:
@@ -298,7 +298,7 @@ class SwarmClient:
             self.names.on_list(peer, message)
             self._has_listed[peer] = True
         if isinstance(message, Members):
-            self._listed_at = time.monotonic()
+            self._listed_at = time.perf_counter()
         for update in getattr(message, "updates", ()):
             self._merge(peer, update)
 
@@ -308,7 +308,7 @@ class SwarmClient:
         if known is None and len(self.members) >= MEMBERS_MAX:
             return
         if known is None or known.told_by == peer or _version(update) >= _version(known.update):
-            self.members[update.key] = Seen(update, peer, time.monotonic())
+            self.members[update.key] = Seen(update, peer, time.perf_counter())
 
     def _on_command(self, command: Command) -> None:
         register = register_of(command)

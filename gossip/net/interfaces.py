@@ -5,28 +5,23 @@ Whether they can be reached from outside is not known here; protocol/connections
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import psutil
 
 from gossip.net.tcp import source_address
+from gossip.platforms.network import INWARD_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-# Interfaces to containers and virtual machines on this machine. Every such machine has the same addresses there.
-_INWARD = ("docker", "br-", "virbr", "lxc", "cni", "veth")
 # Reserved for documentation. Only the route to them is looked up; nothing is sent.
 _FAR_AWAY = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
-_TUNNELS = ("tun", "tap", "wg", "vpn", "zt")  # tunnels with other names are known by their point-to-point flag
 _PROVIDERS = ("ww", "rmnet", "clat", "v4-", "venet")  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
 _WSL_NAME_SERVER = "10.255.255.254"  # on the loopback interface
-IPV6_TABLE = Path("/proc/net/if_inet6")
-_TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* in that table
+_TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* of Linux
 
 
 def reachable_hosts(host: str) -> list[str]:
@@ -43,7 +38,7 @@ def reachable_hosts(host: str) -> list[str]:
     sources = [source_address(*_FAR_AWAY[version]) for version in versions]
     hidden = hidden_by_vpn()
     found = [(name, address) for name, address in _addresses() if address.version in versions and address not in hidden]
-    return [_text(address) for address in best_first(found, sources, _ipv6_flags())] or ["127.0.0.1"]
+    return [_text(address) for address in best_first(found, sources, ipv6_flags())] or ["127.0.0.1"]
 
 
 def outgoing_address() -> str:
@@ -63,7 +58,7 @@ def vpn_interface() -> str:
     if name.startswith(_PROVIDERS) or (name.startswith("ppp") and _ip(source).is_global):
         return ""
     state = psutil.net_if_stats().get(name)
-    return name if name.startswith(_TUNNELS) or (state and "pointopoint" in state.flags) else ""
+    return name if TUNNEL_INTERFACES.search(name) or (state and "pointopoint" in state.flags) else ""
 
 
 def hidden_by_vpn() -> list[IPAddress]:
@@ -97,20 +92,12 @@ def best_first(
 def link_local_interfaces() -> list[int]:
     """The index numbers of the interfaces through which other machines may have link-local addresses."""
     names = [name for name, entries in psutil.net_if_addrs().items() if any(map(_is_link_local, entries))]
-    names = [name for name in names if not name.startswith(_INWARD)] or names
+    names = [name for name in names if not name.startswith(INWARD_INTERFACES)] or names
     return [index for index, name in socket.if_nameindex() if name in names]
 
 
 def _is_link_local(entry: Any) -> bool:
     return entry.family == socket.AF_INET6 and ipaddress.ip_address(entry.address).is_link_local
-
-
-def _ipv6_flags() -> dict[IPAddress, int]:
-    """Only Linux tells them."""
-    with contextlib.suppress(OSError):
-        rows = map(str.split, IPV6_TABLE.read_text(errors="replace").splitlines())
-        return {ipaddress.IPv6Address(int(row[0], 16)): int(row[4], 16) for row in rows}
-    return {}
 
 
 def _addresses() -> list[tuple[str, IPAddress]]:
@@ -124,7 +111,9 @@ def _addresses() -> list[tuple[str, IPAddress]]:
             address = _ip(entry.address.partition("%")[0])
             if not (address.is_loopback or address.is_link_local or address.is_unspecified or address.is_multicast):
                 found.append((name, address))
-    return [one for one in found if not one[0].startswith(_INWARD) and one != ("lo", _ip(_WSL_NAME_SERVER))] or found
+    return [
+        one for one in found if not one[0].startswith(INWARD_INTERFACES) and one != ("lo", _ip(_WSL_NAME_SERVER))
+    ] or found
 
 
 def _ip(text: str) -> IPAddress:

@@ -116,11 +116,11 @@ def join_swarm(
             f"this ticket expired on {expired}; ask a member for a new one (or set this machine's clock)"
         )
     transport.use_permit(ticket.permit, spec)
-    began = time.monotonic()
+    began = time.perf_counter()
     happened: list[WireEvent] = []
     seeds = {key: _Seed(key, addresses) for addresses, key in reversed(ticket.seeds)}
     while not _is_decided(seeds):
-        now, deadline = time.monotonic(), began + max([timeout_s, *(seed.needs_s for seed in seeds.values())])
+        now, deadline = time.perf_counter(), began + max([timeout_s, *(seed.needs_s for seed in seeds.values())])
         if now >= deadline:
             break
         for seed in seeds.values():
@@ -129,7 +129,7 @@ def join_swarm(
         news = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
         for event in news:
             if isinstance(event, LinkRefused) and event.dialed:
-                seeds[event.peer].on_refused(event, time.monotonic())
+                seeds[event.peer].on_refused(event, time.perf_counter())
             else:
                 happened.append(event)
         welcomes = [transport.welcome_from(event.peer) for event in news if isinstance(event, LinkUp)]

@@ -19,8 +19,8 @@ from gossip.protocol.interface.wire_events import FramesDropped, WireEvent
 from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 
 _BIND_ADVICE: dict[int | None, str] = {
-    errno.EADDRINUSE: "the port is in use; stop the other program or choose another port (0 picks one)",
-    errno.EADDRNOTAVAIL: "this machine has no such address; 0.0.0.0 listens on all it has",
+    zmq.EADDRINUSE: "the port is in use; stop the other program or choose another port (0 picks one)",
+    zmq.EADDRNOTAVAIL: "this machine has no such address; 0.0.0.0 listens on all it has",
     errno.ENODEV: "there is no such host or interface here; 0.0.0.0 listens on all this machine has",
     errno.EINVAL: "a link-local address needs its interface, like [fe80::1%eth0]",
     errno.EACCES: "ports below 1024 need privileges; choose a higher one",

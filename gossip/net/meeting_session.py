@@ -11,10 +11,8 @@ import collections
 import contextlib
 import errno
 import itertools
-import os
 import random
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable
@@ -29,6 +27,7 @@ from gossip.net.meeting.opening import relay_opening as relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import KeyPair
+from gossip.platforms.network import NO_LINGER, share_port, socket_error_text
 
 CALL_TIMEOUT_S = 4.0
 CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
@@ -137,7 +136,7 @@ class MeetingSession:
         self._numbers = itertools.count(1)
         self._questions: dict[int, _Question] = {}
         self._tokens: dict[str, _Token] = {}
-        self._incoming = Allowance(DEFAULTS.calls_by_callee, time.monotonic())
+        self._incoming = Allowance(DEFAULTS.calls_by_callee, time.perf_counter())
         self._asked_at = 0.0
         self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
         self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
@@ -211,7 +210,7 @@ class MeetingSession:
 
     def _ask(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
         self._questions[frame.number] = _Question(peer, frame)
-        self._asked_at = time.monotonic()
+        self._asked_at = time.perf_counter()
         reason = f"the meeting point {self.point} does not answer"
         self._loop.call_later(CALL_TIMEOUT_S, self._fail, frame.number, "UNREACHABLE", reason)
         self._is_needed.set()
@@ -227,11 +226,11 @@ class MeetingSession:
             while not (self._registers or self._questions):
                 self._is_needed.clear()
                 await self._is_needed.wait()
-            began_at = time.monotonic()
+            began_at = time.perf_counter()
             why = await self._connect_and_talk()
             if not why or (self._proof and not self._registers and not self._questions):
                 continue
-            if time.monotonic() - began_at > RETRY_MAX_S and self._proof:
+            if time.perf_counter() - began_at > RETRY_MAX_S and self._proof:
                 retry_s = RETRY_FIRST_S
             self._on_lost(why)
             self._is_needed.clear()
@@ -265,7 +264,9 @@ class MeetingSession:
             return str(error)
         except OSError as error:
             return (
-                _OWN_FAULTS.get(error.errno, os.strerror(error.errno).lower()) if error.errno else "it does not answer"
+                _OWN_FAULTS.get(error.errno, socket_error_text(error.errno).lower())
+                if error.errno
+                else "it does not answer"
             )
         return ""
 
@@ -292,9 +293,9 @@ class MeetingSession:
         """Returns when the connection is no longer needed. Raises OSError, NetworkError or PeerError."""
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
-        is_answer_due, sent_at = True, time.monotonic()
-        while self._registers or self._questions or time.monotonic() < self._asked_at + HANG_UP_S:
-            left_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.monotonic()
+        is_answer_due, sent_at = True, time.perf_counter()
+        while self._registers or self._questions or time.perf_counter() < self._asked_at + HANG_UP_S:
+            left_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
                 async with asyncio.timeout(left_s):
                     data = await reader.read(1_024)
@@ -302,7 +303,7 @@ class MeetingSession:
                 if is_answer_due:
                     raise
                 self._send(frames.KeepAlive())
-                is_answer_due, sent_at = True, time.monotonic()
+                is_answer_due, sent_at = True, time.perf_counter()
                 continue
             if not data:
                 raise NetworkError("it has closed the connection")
@@ -346,7 +347,7 @@ class MeetingSession:
     def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
         if question := self._questions.pop(frame.number, None):
             peer = question.peer
-        elif not frame.number and self.is_registered and self._incoming.take(time.monotonic()):
+        elif not frame.number and self.is_registered and self._incoming.take(time.perf_counter()):
             peer = frame.peer
         else:
             return
@@ -365,11 +366,9 @@ async def _connection(address: str, source_port: int) -> socket.socket:
     made = socket.socket(family, kind, socket.IPPROTO_TCP)
     try:
         made.setblocking(False)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with contextlib.suppress(OSError, AttributeError):  # BSD and macOS need it, Windows lacks it
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        share_port(made)
         # Close by a reset: TIME_WAIT would block the next connection, which has the same ports and addresses.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if os.name == "nt" else "ii", 1, 0))
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
         made.bind(("", source_port))
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await asyncio.get_running_loop().sock_connect(made, place)

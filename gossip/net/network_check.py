@@ -25,6 +25,7 @@ from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
+from gossip.platforms import shell
 from gossip.protocol.interface.messages import Ack, DialBack, DialBackRequest, FragmentRequest, Message, Ping, Refusal
 from gossip.protocol.interface.routes import Route, described, meeting_point_of, meeting_points_in
 from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp
@@ -109,7 +110,7 @@ def _expiry(ticket: Ticket) -> Finding:
     """Is the ticket still valid? Its expiry is the only wall-clock time that a swarm tells us."""
     left_s = ticket.expiry - time.time()
     if left_s < -CLOCK_SKEW_S:
-        fix = "ask for a new one (gossip ticket RUN, there); or: sudo timedatectl set-ntp true"
+        fix = f"ask for a new one (gossip ticket RUN, there); or: {shell.SET_CLOCK}"
         return Finding("ticket", BAD, f"expired {-left_s / 3600:.1f} h ago, by this machine's clock", fix)
     return Finding("ticket", OK, f"lets others in for another {left_s / 3600:.1f} h, by this machine's clock")
 
@@ -209,10 +210,10 @@ def _nobody(ticket: Ticket) -> Finding:
 def _tcp(address: str) -> Finding:
     """Open a plain TCP connection, to tell a closed port or a firewall from a failure of the protocols above."""
     host, _, port = address.rpartition(":")
-    began = time.monotonic()
+    began = time.perf_counter()
     try:
         with socket.create_connection((host.strip("[]"), int(port)), TCP_TIMEOUT_S):
-            return Finding(f"dial {address}", OK, f"connected in {1e3 * (time.monotonic() - began):.0f} ms")
+            return Finding(f"dial {address}", OK, f"connected in {1e3 * (time.perf_counter() - began):.0f} ms")
     except OSError as error:
         why = "no answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
         fix = f"on that machine: gossip status; then, here: nc -vz {host} {port}"
@@ -221,8 +222,8 @@ def _tcp(address: str) -> Finding:
 
 
 def _verdict(transport: ZmqTransport, key: bytes, timeout_s: float) -> LinkUp | LinkRefused | None:
-    deadline = time.monotonic() + timeout_s
-    while (left_s := deadline - time.monotonic()) > 0:
+    deadline = time.perf_counter() + timeout_s
+    while (left_s := deadline - time.perf_counter()) > 0:
         for event in transport.poll(left_s):
             if isinstance(event, LinkUp | LinkRefused) and event.peer == key:
                 return event
@@ -247,11 +248,11 @@ class _MemberCheck:
     def round_trip(self) -> Finding:
         times = []
         for number in range(PINGS):
-            began = time.monotonic()
+            began = time.perf_counter()
             self._say(Ping(number))
             if self._answer(Ack(number).__eq__, ANSWER_S) is None:
                 break
-            times.append(time.monotonic() - began)
+            times.append(time.perf_counter() - began)
         if not times:
             return Finding("round trip", BAD, f"no answer within {ANSWER_S:g} s", "gossip status, at the member's")
         median = statistics.median(times)
@@ -263,13 +264,13 @@ class _MemberCheck:
         """Measure the download speed: request fragments of the member's model one by one, as a joining node does."""
         received, seconds, is_slow = 0, 0.0, False
         for index in range(FRAGMENTS):
-            began = time.monotonic()
+            began = time.perf_counter()
             self._say(FragmentRequest(index))
             answer = self._answer(lambda m: isinstance(m, int | Refusal), FRAGMENT_S)
             if not isinstance(answer, int):
                 is_slow = answer is None
                 break
-            received, seconds = received + answer, seconds + time.monotonic() - began
+            received, seconds = received + answer, seconds + time.perf_counter() - began
             if seconds > DOWNLOAD_S:
                 break
         if not received and is_slow:
@@ -303,7 +304,7 @@ class _MemberCheck:
         if answer.code in ("BUSY", "NOT_YOURS", "CANNOT_DIAL"):
             return Finding("dial back", UNKNOWN, f"not measured: the member says {answer.code}", "")
         port = address.rpartition(":")[2]
-        fix = f"sudo ufw allow {port}/tcp; behind a router, start the node with {WAYS_IN}"
+        fix = f"{shell.allow_port(port)}; behind a router, start the node with {WAYS_IN}"
         return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
 
     def _say(self, message: Message) -> None:
@@ -311,8 +312,8 @@ class _MemberCheck:
 
     def _answer(self, is_answer: Callable[[Any], bool], timeout_s: float) -> Any:
         """The first message, or size of a payload in bytes, that `is_answer` accepts; None where none comes in time."""
-        deadline = time.monotonic() + timeout_s
-        while (left_s := deadline - time.monotonic()) > 0:
+        deadline = time.perf_counter() + timeout_s
+        while (left_s := deadline - time.perf_counter()) > 0:
             for item in self._received(left_s):
                 if is_answer(item):
                     return item

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import os
 import socket
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from typing import NamedTuple
 
 from gossip.errors import NetworkError
 from gossip.net.ledger import HEARTBEAT_BYTES
+from gossip.platforms.network import bytes_received, end_zmq_connection
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
 
@@ -23,7 +23,6 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addr
 # has 1 MiB, and the kernel's own buffer 6 MiB by default.
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # between two checks of one connection
-_RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
 
 
 def checked_address(text: str) -> str:
@@ -86,11 +85,11 @@ class Connection(NamedTuple):
 @contextlib.contextmanager
 def shared(fd: int) -> Iterator[socket.socket]:
     """The socket behind a descriptor that libzmq owns, through a duplicate. Raises OSError, also for a file."""
-    duplicate = os.dup(fd)
+    duplicate = socket.dup(fd)
     try:
         ours = socket.socket(fileno=duplicate)
     except OSError:
-        os.close(duplicate)
+        socket.close(duplicate)
         raise
     with ours:
         yield ours
@@ -124,7 +123,7 @@ def cut(connection: Connection) -> None:
     """
     with contextlib.suppress(OSError), shared(connection.fd) as ours:  # OSError: already gone
         if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            ours.shutdown(socket.SHUT_RDWR)
+            end_zmq_connection(ours)
 
 
 def received_bytes(connection: Connection) -> int:
@@ -133,10 +132,9 @@ def received_bytes(connection: Connection) -> int:
         with shared(connection.fd) as ours:
             if (ours.getsockname(), ours.getpeername()) != (connection.local, connection.remote):
                 return 0
-            told = ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED_AT + 8)
-    except (OSError, AttributeError):  # AttributeError: no TCP_INFO in this system's Python
+            return bytes_received(ours)
+    except OSError:
         return 0
-    return int.from_bytes(told[_RECEIVED_AT:], sys.byteorder) if sys.platform == "linux" else 0
 
 
 def missing_guards() -> str:

@@ -73,7 +73,7 @@ class ZmqTransport:
         *,
         advertise: str = "",
         kind_of: Callable[[Sequence[bytes]], str] = _kind_by_shape,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
         name: str = "",
@@ -174,9 +174,9 @@ class ZmqTransport:
 
         The next `poll` returns the events of the meantime.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = time.perf_counter() + timeout_s
         happened = self.poll(0)
-        while self._outgoing.calls.problem() and (left_s := deadline - time.monotonic()) > 0:
+        while self._outgoing.calls.problem() and (left_s := deadline - time.perf_counter()) > 0:
             happened += self.poll(left_s)
         self.put_back(happened)
         return self._outgoing.calls.problem()

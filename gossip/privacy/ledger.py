@@ -22,9 +22,11 @@ from gossip.data.sources.numerals import numbers_of
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
 from gossip.errors import DataError, cause
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.folders import user_state
+from gossip.platforms.locks import Lock
 from gossip.privacy.gaussian import Budget, epsilon_of
 from gossip.util.atomic_files import write_atomically
-from gossip.util.locks import Lock
 
 VARIED_FROM = 20  # different values, from which a column with its labels identifies a table
 KEY_COLUMNS, UNIQUE_SHARE = 5, 0.9
@@ -126,7 +128,7 @@ def total_of(budgets: Sequence[Budget]) -> tuple[float, float]:
 
 
 def ledger_folder() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip", "privacy")
+    return user_state() / "privacy"
 
 
 @contextlib.contextmanager
@@ -135,7 +137,7 @@ def locked() -> Iterator[None]:
     folder = ledger_folder()
     try:
         folder.mkdir(0o700, parents=True, exist_ok=True)
-        lock = Lock(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), wait=True)
+        lock = Lock(open_descriptor(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), wait=True)
         try:
             yield
         finally:

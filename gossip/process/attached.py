@@ -7,15 +7,16 @@ Each has a process group of its own, so Ctrl-C reaches only us.
 from __future__ import annotations
 
 import contextlib
-import os
 import selectors
 import subprocess
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import cast
 
+from gossip.platforms.pipes import PipeReader
+from gossip.platforms.processes import spawn
 from gossip.process.processes import with_threads
-
-READ_BYTES = 65_536
 
 
 class AttachedProcesses:
@@ -34,17 +35,16 @@ class AttachedProcesses:
         own_session: give it a session, and not only a process group: Linux shares its cores out between sessions.
         """
         with errors.open("wb") as file:
-            process = subprocess.Popen(
+            process = spawn(
                 words,
+                "session" if own_session else "group",
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=file,
                 env=with_threads(threads),
-                process_group=None if own_session else 0,
-                start_new_session=own_session,
             )
         assert process.stdout is not None
-        self._selector.register(process.stdout, selectors.EVENT_READ, name)
+        self._selector.register(PipeReader(process.stdout.fileno()), selectors.EVENT_READ, name)
         self._processes[name] = process
         return process
 
@@ -53,14 +53,18 @@ class AttachedProcesses:
 
         Waits for the first one, timeout_s at most.
         """
+        if not self._selector.get_map():  # Windows cannot select on nothing
+            time.sleep(max(0.0, timeout_s))
+            return
         for key, _ in self._selector.select(timeout_s):
-            name = key.data
-            data = os.read(key.fd, READ_BYTES)
+            name, reader = key.data, cast(PipeReader, key.fileobj)
+            data = reader.read()
             *lines, self._unread[name] = (self._unread.get(name, b"") + data).split(b"\n")
             for line in lines:
                 yield name, line
             if not data:
-                self._selector.unregister(key.fileobj)
+                self._selector.unregister(reader)
+                reader.close()
                 self._processes.pop(name).wait()
                 yield name, None
 
@@ -70,15 +74,17 @@ class AttachedProcesses:
             process.kill()
             process.wait()
             for stream in (process.stdin, process.stdout):
-                with contextlib.suppress(BrokenPipeError):
+                with contextlib.suppress(OSError):
                     stream.close() if stream else None
         self._processes.clear()
+        for key in (self._selector.get_map() or {}).values():
+            cast(PipeReader, key.fileobj).close()
         self._selector.close()
 
 
 def tell(process: subprocess.Popen[bytes], line: bytes) -> None:
     """Write a line to a process. Nothing happens if it has ended: `read` says so next."""
     assert process.stdin is not None
-    with contextlib.suppress(BrokenPipeError):
+    with contextlib.suppress(OSError):
         process.stdin.write(line + b"\n")
         process.stdin.flush()

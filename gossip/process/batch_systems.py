@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pwd
 import re
 import shutil
 import subprocess
@@ -19,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip.platforms.processes import own_account
 from gossip.process.errors import MachineError
 
 ANSWER_WITHIN_S = 50.0  # for a busy controller; the machine that deploys gives up after a minute of silence
@@ -125,7 +125,7 @@ def command_of(system: str, name: str) -> list[str]:
     """
     if shutil.which(name):
         return [name]
-    shell = pwd.getpwuid(os.getuid()).pw_shell or "/bin/sh"
+    shell = own_account().pw_shell or "/bin/sh"
     if shell.rpartition("/")[2] in ("sh", "bash", "dash", "ksh", "zsh"):
         call = [shell, "-lc", '"$@"', shell]
         seen = subprocess.run(
@@ -213,7 +213,7 @@ SLURM_ERRORS = (
 
 
 def _pbs_jobs(name: str) -> list[BatchJob]:
-    ids = ask("pbs", ["qselect", "-u", pwd.getpwuid(os.getuid()).pw_name]).split()
+    ids = ask("pbs", ["qselect", "-u", own_account().pw_name]).split()
     found = []
     for start in range(0, len(ids), IDS_MAX):  # -t: the jobs of an array one by one
         found += pbs_jobs_in(ask("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name)

@@ -9,13 +9,12 @@ ends 10 s later unless the user lingers (UserStopDelaySec in logind.conf(5)), wh
 
 from __future__ import annotations
 
-import os
-import pwd
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+from gossip.platforms.processes import own_account
 from gossip.process.errors import MachineError
 
 ASK_WITHIN_S = 30.0
@@ -100,7 +99,7 @@ def _warn(what: str, why: str) -> None:
 def _groups_and_user() -> tuple:
     """Our control groups and our user's name; both "" without Linux, or for a user without a name."""
     try:
-        return OWN_GROUPS.read_text(), pwd.getpwuid(os.getuid()).pw_name
+        return OWN_GROUPS.read_text(), own_account().pw_name
     except (OSError, KeyError):
         return "", ""
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any
+
+from gossip.platforms.processes import ask_to_stop, boot_id, born_at, kill_process, spawn
 
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
 LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
@@ -30,13 +31,12 @@ def start_in_background(
     given: its standard input, 64 kB at most; unlike the words, no list of processes shows it. output: where it prints,
     errors too. options: more of Popen's.
     """
-    reader, writer = os.pipe()
-    try:
-        os.write(writer, given)
-        os.close(writer)
-        return subprocess.Popen(words, stdin=reader, stdout=output, stderr=output, start_new_session=True, **options)
-    finally:
-        os.close(reader)
+    process = spawn(words, "session", stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
+    assert process.stdin is not None
+    with contextlib.suppress(OSError), process.stdin:  # OSError: it has ended already
+        process.stdin.write(given)
+    process.stdin = None
+    return process
 
 
 def with_threads(count: int) -> dict[str, str]:
@@ -53,7 +53,7 @@ def mark_of(pid: int) -> str:
     No time of day is in it: clocks are set, often just after a reboot, and a process that runs would count as ended.
     """
     born = born_at(pid)
-    return f"{_boot()} {born}" if born else ""
+    return f"{boot_id()} {born}" if born else ""
 
 
 def is_alive(pid: int, mark: str) -> bool:
@@ -63,53 +63,13 @@ def is_alive(pid: int, mark: str) -> bool:
 
 def record_of(pid: int) -> dict[str, Any]:
     """The same as plain data for a file, from which `pid_in` finds the process again."""
-    return {"pid": pid, "born": born_at(pid), "boot": _boot()}
+    return {"pid": pid, "born": born_at(pid), "boot": boot_id()}
 
 
 def pid_in(record: dict[str, Any]) -> int:
     """The id of the recorded process; 0 where it has ended. Earlier versions did not record the boot."""
     pid = record.get("pid", 0)
-    return pid if pid and is_alive(pid, f"{record.get('boot', _boot())} {record['born']}") else 0
-
-
-def born_at(pid: int) -> str:
-    """When a running process began, as its system writes it; "" where there is none, or only a zombie."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        return "" if fields[0] == "Z" else fields[19]
-    except OSError:
-        if Path("/proc/self/stat").exists():
-            return ""
-    try:
-        command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
-        fixed = {**os.environ, "TZ": "UTC0", "LC_ALL": "C"}  # else the date changes with the time zone and language
-        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False, env=fixed)
-        words = done.stdout.split()
-    except (OSError, subprocess.SubprocessError):
-        return ""
-    return "" if not words or words[0].startswith("Z") else " ".join(words[1:])
-
-
-def _boot() -> str:
-    """The number that Linux draws when it starts; elsewhere the date in `born_at` is enough."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""
-
-
-# -- Signals to us ------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator[None]:
-    """Within this context these signals call the handler."""
-    before = {number: signal.signal(number, handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, earlier in before.items():
-            signal.signal(number, earlier)
+    return pid if pid and is_alive(pid, f"{record.get('boot', boot_id())} {record['born']}") else 0
 
 
 # -- Its end ------------------------------------------------------------------------------------------
@@ -122,9 +82,9 @@ def wait_until(
 
     It polls, because what it waits for happens in other processes.
     """
-    deadline = time.monotonic() + within_s
+    deadline = time.perf_counter() + within_s
     while not holds():
-        if time.monotonic() > deadline:
+        if time.perf_counter() > deadline:
             return False
         time.sleep(POLL_EVERY_S)
         on_poll()
@@ -149,20 +109,16 @@ def end_processes(
     def running() -> list[int]:
         return [pid for pid, mark in marks.items() if is_alive(pid, mark)]
 
-    _send(running(), signal.SIGTERM)
+    for pid in running():
+        ask_to_stop(pid)
     on_signal()
     wait_until(lambda: not running(), patience_s, on_poll)
     left = running()
     if kills:
-        _send(left, signal.SIGKILL)
+        for pid in left:
+            kill_process(pid)
         wait_until(lambda: not running(), math.inf, on_poll)
     return left
-
-
-def _send(pids: Sequence[int], number: int) -> None:
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
 
 
 # -- What it has printed ------------------------------------------------------------------------------

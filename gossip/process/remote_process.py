@@ -82,9 +82,9 @@ def main(words: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: is_asked.set())
     assert process.stdin is not None
     threading.Thread(target=_talk, args=(process.stdin, is_asked), daemon=True).start()
-    began = time.monotonic()
+    began = time.perf_counter()
     status = process.wait()
-    if status == LOST and time.monotonic() > began + CONNECTED_S:
+    if status == LOST and time.perf_counter() > began + CONNECTED_S:
         time.sleep(GONE_S)  # whoever hears that the command has ended relies on it
     return status
 

@@ -11,7 +11,6 @@ checkpoint waits for it. It holds no secrets: no key, no swarm.json, nothing of 
 from __future__ import annotations
 
 import queue
-import shlex
 import subprocess
 import threading
 import time
@@ -22,7 +21,8 @@ import msgspec
 
 from gossip.errors import GossipError, SpecError
 from gossip.models.model import Model
-from gossip.process.child_guard import ChildGuard
+from gossip.platforms import shell
+from gossip.platforms.child_guard import ChildGuard
 from gossip.runs.checkpoint import Checkpoint, read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
@@ -81,15 +81,15 @@ class Backup:
         """
         self._post(path)
         self._mailbox.put(None)
-        began = time.monotonic()
+        began = time.perf_counter()
         while self._thread.is_alive():
             asked = asked_at()
             until = began + COMMAND_TIMEOUT_S if asked is None else max(asked + HURRY_S, began + HURRY_LEAST_S)
-            left_s = until - time.monotonic()
+            left_s = until - time.perf_counter()
             if left_s <= 0:
                 self._command.give_up()
                 self._thread.join(GIVING_UP_S)
-                return f"it was not done within {time.monotonic() - (began if asked is None else asked):.0f} s"
+                return f"it was not done within {time.perf_counter() - (began if asked is None else asked):.0f} s"
             self._thread.join(min(left_s, POLL_EVERY_S))
         return ""
 
@@ -137,7 +137,7 @@ class _Command:
 
     def run(self, command: str, file: Path) -> None:
         """Run the command without a shell, {file} replaced by `file`. Raises SpecError with its last error line."""
-        words = [word.replace("{file}", str(file)) for word in shlex.split(command)]
+        words = [word.replace("{file}", str(file)) for word in shell.split(command)]
         with ChildGuard() as guard:
             # `give_up` sets the flag, then closes the guard. Here the guard is stored, then the flag is read. So one of
             # the two threads always notices the other.

@@ -24,6 +24,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from gossip.errors import GossipError, SpecError
+from gossip.platforms.files import read_file
 from gossip.util.atomic_files import write_parts_atomically
 from gossip.util.text import parse_json
 
@@ -39,7 +40,8 @@ OLDER_GAP_S, OLDER_GAP_SHARE = 30.0, 0.5  # least time between two of them, also
 OLDER_DISK_SHARE = 0.05  # of the free disk space, for all older ones together
 PIECE_BYTES = 4 * 2**20  # copied, hashed and written at a time
 HEADER_BYTES_MAX = 16 * 2**20  # ample: the notes of 4,096 members are below 1 MiB
-DTYPES = {"f": "F32", "i": "I32", "q": "I64", "l": "I64", "B": "U8"}  # buffer formats -> safetensors' names
+_LONG_BITS = 8 * struct.calcsize("l")  # 32 on Windows
+DTYPES = {"f": "F32", "i": "I32", "q": "I64", "l": f"I{_LONG_BITS}", "B": "U8"}  # buffer formats -> safetensors' names
 
 _LENGTH = struct.Struct("<Q")
 # deploy/ssh/remote/folders.py knows this name too: what runs on a host imports nothing of ours.
@@ -190,7 +192,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
     import safetensors.numpy
 
     try:
-        data = path.read_bytes()
+        data = read_file(path)
         header = _read_header(data)
         notes, digest = header["__metadata__"]["notes"], header["__metadata__"]["digest"]
         arrays = safetensors.numpy.load(data)

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from gossip.platforms.files import open_descriptor
+
 WRITE_EVERY_S = 0.1
 
 
@@ -43,13 +45,14 @@ class EarlyTraffic:
         is_over = threading.Event()
 
         def report() -> None:
-            with contextlib.suppress(OSError), self._path.open("r+b", buffering=0) as file:
+            with contextlib.suppress(OSError), os.fdopen(open_descriptor(self._path, os.O_RDWR), "r+b", 0) as file:
                 written, is_last = b"", False
                 while not is_last and os.fstat(file.fileno()).st_nlink:
                     is_last = is_over.wait(WRITE_EVERY_S)
                     with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
                         if (line := _line(totals())) != written:
-                            os.pwrite(file.fileno(), written := line, 0)
+                            file.seek(0)
+                            file.write(written := line)
 
         thread = threading.Thread(target=report, name="early traffic", daemon=True)
         thread.start()

@@ -21,10 +21,11 @@ from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError, cause
 from gossip.history import COMPLETED, RunHistory
 from gossip.observe import EventFile, strict_json, unreadable
+from gossip.platforms.files import open_descriptor, portable_name, read_file
+from gossip.platforms.locks import Lock
 from gossip.runs.checkpoint import Checkpoints
 from gossip.spec import Experiment, from_canonical, recipe_to_toml
 from gossip.util.atomic_files import is_temporary, write_atomically
-from gossip.util.locks import Lock
 from gossip.util.text import parse_json
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class RunFolder:
         try:
             run = cls(_claim(wanted) if wanted else _next_free(under, name))
         except OSError as error:
-            raise SpecError(f"{path}: cannot make the run's folder ({error.strerror}); choose another") from error
+            raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
         run.write_spec(experiment)
         data_dir = experiment.on_this_machine(data_dir=data_dir).node.data_folder
         run.note(spec=parse_json(experiment.canonical()), data_dir=data_dir, **_environment())
@@ -77,7 +78,7 @@ class RunFolder:
                     return cls(candidate)
             except PermissionError as error:
                 raise SpecError(
-                    f"{candidate}: cannot be read ({error.strerror}); does it belong to another user?"
+                    f"{candidate}: cannot be read ({cause(error)}); does it belong to another user?"
                 ) from error
             except OSError:  # the name is too long
                 continue
@@ -92,7 +93,7 @@ class RunFolder:
         try:
             return EventFile(self.events)
         except OSError as error:
-            raise SpecError(f"{self.events}: cannot be written ({error.strerror}); choose another folder") from error
+            raise SpecError(f"{self.events}: cannot be written ({cause(error)}); choose another folder") from error
 
     def history(self, only_present: bool = False) -> RunHistory:
         """What its events tell. only_present: as for RunHistory. Raises GossipError."""
@@ -149,7 +150,7 @@ class RunFolder:
     def notes(self) -> dict[str, Any]:
         """The content of run.json. Raises SpecError."""
         try:
-            return parse_json((self.path / "run.json").read_text(encoding="utf-8"))
+            return parse_json(read_file(self.path / "run.json").decode())
         except (OSError, ValueError) as error:
             raise SpecError(f"{self.path}/run.json: cannot be read ({cause(error)})") from error
 
@@ -224,7 +225,7 @@ class RunFolder:
             try:
                 data = Path(experiment.model.init).read_bytes()
             except OSError as error:
-                raise SpecError(f"{experiment.model.init}: cannot be read ({error.strerror}); put it back") from error
+                raise SpecError(f"{experiment.model.init}: cannot be read ({cause(error)}); put it back") from error
             self._write(name, data)
         return name
 
@@ -234,7 +235,7 @@ class RunFolder:
             write_atomically(self.path / name, data)
         except OSError as error:
             raise SpecError(
-                f"{self.path / name}: cannot be written ({error.strerror}); make room or choose another folder"
+                f"{self.path / name}: cannot be written ({cause(error)}); make room or choose another folder"
             ) from error
 
 
@@ -246,7 +247,7 @@ class RunLock(Lock):
     @classmethod
     def take(cls, folder: Path) -> RunLock:
         """Raises BlockingIOError where another process holds it, OSError where it cannot be made."""
-        return cls(os.open(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
+        return cls(open_descriptor(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
 
 
 def _claim(path: Path) -> Path:
@@ -262,6 +263,7 @@ def _next_free(under: Path, name: str) -> Path:
 
     Raises OSError.
     """
+    name = portable_name(name)
     path, number = under / name, 1
     while True:
         try:

@@ -16,7 +16,7 @@ from gossip.data.chunks import Inputs
 from gossip.data.sources.preparing import Report
 from gossip.data.sources.source import Reader
 from gossip.errors import DataError
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 AHEAD = 8  # photos for each core that are begun before the caller takes the next; so one large file stalls no core
 

@@ -10,7 +10,8 @@ import contextlib
 import os
 from pathlib import Path
 
-from gossip.util.locks import Lock, is_locked
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.locks import Lock, is_locked
 
 NAME = "node.pid"
 
@@ -24,7 +25,7 @@ class PidFile:
 
     def __enter__(self) -> PidFile:
         with contextlib.suppress(OSError):
-            fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644)
+            fd = open_descriptor(self._path, os.O_RDWR | os.O_CREAT, 0o644)
             self._lock = Lock(fd, wait=True)  # `running_pid` of another process may hold the lock for a moment
             os.ftruncate(fd, 0)
             os.write(fd, f"{os.getpid()}\n".encode())

@@ -16,13 +16,13 @@ from gossip.errors import GossipError
 from gossip.history import COMPLETED, NodeHistory
 from gossip.models.interface import FlatModel
 from gossip.models.model import Model
+from gossip.platforms.limits import available_cores
 from gossip.protocol.interface.class_balance import balanced_accuracy
 from gossip.runs.class_report import Counts, class_report, counts_of
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
-from gossip.util.limits import available_cores
 
 UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
 

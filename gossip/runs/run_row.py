@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from gossip.history import GONE, REAL_S, RunHistory, accuracy_note, accuracy_of
+from gossip.platforms.files import read_file
 
 JUST_NOTED_S = 3.0  # between a node's last event and its result in the notes, at most
 LEFT_OUT = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
@@ -27,7 +28,7 @@ Row = dict[str, Any]
 def read_row(path: Path, name: str) -> Row:
     """All but the state, which time changes, and what people and other runs say. name: its id in the list."""
     try:
-        notes = _decode((path / "run.json").read_bytes())
+        notes = _decode(read_file(path / "run.json"))
     except (OSError, msgspec.DecodeError):
         notes = {}
     result, spec, job = (_table(notes.get(part)) for part in ("result", "spec", "job"))

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from gossip.errors import SpecError
+from gossip.platforms.files import read_file
 from gossip.protocol.interface.messages import Command, SwarmKey
 from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, KeptKeys
 from gossip.util.atomic_files import write_atomically
@@ -108,7 +109,7 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
     """The content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
     path = folder / NAME
     try:
-        data = path.read_bytes()
+        data = read_file(path)
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -27,6 +27,7 @@ from gossip.engine import Workers
 from gossip.errors import InvariantError, SpecError
 from gossip.history import NodeHistory, has_model
 from gossip.observe import Event, EventLog, Silent
+from gossip.platforms.limits import available_memory
 from gossip.protocol.interface.messages import Phase
 from gossip.runs import RunFolder
 from gossip.runs.node_result import node_result
@@ -44,7 +45,6 @@ from gossip.spec.run_settings import run_settings
 from gossip.training.warmup import warm_up
 from gossip.ui.simulation_console import SimulationConsole
 from gossip.ui.summary import save
-from gossip.util.limits import available_memory
 
 # How long a step takes on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py). Computed, not
 # measured, so that a seed gives the same run on every machine. `--step` sets another duration.
@@ -180,7 +180,7 @@ class Simulation:
 
         guard: a context around the processing of events, such as `interruptible`.
         """
-        began, plan, world = time.monotonic(), self.plan, self.swarm.world
+        began, plan, world = time.perf_counter(), self.plan, self.swarm.world
         self.console.view.begin()
         self._add(())
         for _ in range(plan.nodes - 1):
@@ -207,6 +207,7 @@ class Simulation:
         self._is_cut_short = True
         for node in self.swarm.alive():
             self.swarm.stop(node.name)
+        self._log.close()
         stories = list(self.stories.values())
         result = add_up(self.experiment, self.run_folder, stories, [story for story, _ in self.kept])
         if isinstance(self.workload, Training):
@@ -218,7 +219,7 @@ class Simulation:
             )
             if plan.bad is not None and plan.bad.attack == "backdoor":
                 result["backdoor_share"] = backdoor_share(models, self.workload.model, self.workload.dataset)
-        seconds = time.monotonic() - began
+        seconds = time.perf_counter() - began
         result |= {
             "seed": plan.seed,
             "digest": self._log.digest(),
@@ -450,6 +451,9 @@ class _HashedLog:
 
     def flush(self) -> None:
         pass
+
+    def close(self) -> None:
+        self._file.close()
 
     def digest(self) -> str:
         return self._hash.hexdigest()

@@ -6,7 +6,6 @@ Such an experiment names a prepared copy in the cache, and that copy notes its o
 from __future__ import annotations
 
 import os
-import shlex
 import tomllib
 from collections.abc import Callable
 from dataclasses import replace
@@ -21,6 +20,7 @@ from gossip.data.sources.account import account_in
 from gossip.data.sources.opening import stamp
 from gossip.data.sources.preparing import Report
 from gossip.data.store import cache_folder, cache_of
+from gossip.platforms import shell
 from gossip.spec.experiment import Experiment, from_table
 from gossip.spec.own_data import ORIGIN, Origin, open_prepared, preparation_of
 
@@ -74,7 +74,7 @@ def note_on_kept_data(recipe: Recipe) -> str:
         return ""
     return (
         f"files of {path} have changed, but a run keeps the data that it began with; to train on them as they are "
-        f"now: gossip train {shlex.quote(str(path))}"
+        f"now: gossip train {shell.quote(path)}"
     )
 
 

@@ -11,7 +11,6 @@ import difflib
 import hashlib
 import json
 import re
-import shlex
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -26,6 +25,8 @@ from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sample import Sample, parse_sample
 from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
+from gossip.platforms import shell
+from gossip.platforms.files import local_name
 from gossip.protocol.exchanging.momentum import momentum_refusal
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
 from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_of, with_head
@@ -329,7 +330,7 @@ def parse(text: str, path: Path, changes: Mapping[str, Any] | None = None) -> Ex
 def name_of(path: Path) -> str:
     """The name of a file or folder as a run's: accents, spaces and brackets are no part of one."""
     plain = normalised("NFKD", path.stem).encode("ascii", "ignore").decode()
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("-._")[:NAME_MAX] or "experiment"
+    return local_name(re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("-._"))[:NAME_MAX] or "experiment"
 
 
 def from_table(
@@ -449,7 +450,7 @@ def _experiment(
     if node.advertise and not is_advertisable(node.advertise):
         raise SpecError(f"{source}: node.advertise = {node.advertise!r}: expected {ADVERTISE_EXPECTED}")
     try:
-        _ = "{file}" in node.backup and shlex.split(node.backup)
+        _ = "{file}" in node.backup and shell.split(node.backup)
     except ValueError as error:
         raise SpecError(f"{source}: node.backup = {node.backup!r}: not a command ({error})") from error
     if model.backbone.lower() not in ("", NONE) and not (model.preset or model.layers or model.torch):

@@ -17,7 +17,7 @@ from gossip.backbones.extractor import Extractor
 from gossip.data.images import Fit, Shape
 from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
-from gossip.util.limits import available_cores
+from gossip.platforms.limits import available_cores
 
 SIDE_LEAST = 64  # pixels, of the shorter side of most photos: smaller images are trained on as they are
 PATIENCE_S = 600.0  # a backbone that would take longer for the photos is suggested only if there is no faster one
@@ -109,10 +109,10 @@ def forecast_of_features(source: Source) -> str:
     photos.load()
     timings = []
     for number in new[:: -(-len(new) // TIMED)]:
-        began = time.monotonic()
+        began = time.perf_counter()
         with contextlib.suppress(DataError, OSError):  # reported when they are prepared
             source.reader.pixels(number, source.reader.shape(number), "photo")
-        timings.append(time.monotonic() - began)
+        timings.append(time.perf_counter() - began)
     to_do = round(len(new) / len(looked_up) * count)
     seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
     about = "about " * (len(looked_up) < count)

@@ -24,6 +24,7 @@ from gossip.data.sources.preparing import ImageOptions
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.store import Dataset, cache_folder, load_dataset
 from gossip.errors import DataError, SpecError, cause
+from gossip.platforms.files import local_name
 from gossip.privacy.class_sums import around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
@@ -85,7 +86,7 @@ def budget_of(epsilon: float | None, delta: float | None, total: float | None, s
 
 def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
     """None unless this machine has made the recipe's samples from private data. Raises DataError."""
-    path = (Path(data_dir) if recipe.is_own else cache_folder() / recipe.name) / GUARANTEE
+    path = (Path(data_dir) if recipe.is_own else cache_folder() / local_name(recipe.name)) / GUARANTEE
     try:
         return msgspec.json.decode(path.read_bytes(), type=Guarantee)
     except OSError:

@@ -6,9 +6,9 @@ from gossip.codec.lattice import Lattice
 from gossip.codec.offer import MODEL_BLOCKS_MAX
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
+from gossip.platforms.limits import available_memory
 from gossip.rule import Rule
 from gossip.rule.low_rank import MODEL_MAX
-from gossip.util.limits import available_memory
 
 STREAMED_ABOVE = MODEL_MAX  # values; a smaller model has a copy, which low-rank averaging needs
 STREAMED_MAX, COPIED_MAX = 16_000_000_000, MODEL_BLOCKS_MAX * BLOCK

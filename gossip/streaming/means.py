@@ -30,12 +30,12 @@ POLL_S = 0.1
 @contextmanager
 def holding_mean(handover: Handover, peers: Peers, within_s: float) -> Iterator[int]:
     """See `LoopMember.mean`."""
-    deadline, requests = time.monotonic() + within_s, handover.requests(Purpose.MEAN)
+    deadline, requests = time.perf_counter() + within_s, handover.requests(Purpose.MEAN)
     if not (members := list(peers.statuses())[:ASKED_MAX]):
         yield 1
         return
     with closing(Bodies(handover.folder)) as bodies:
-        peers.download(members, requests, partial(handover.keep, bodies), lambda: time.monotonic() < deadline)
+        peers.download(members, requests, partial(handover.keep, bodies), lambda: time.perf_counter() < deadline)
         with handover.set_aside():
             handover.write_mean(bodies, members, with_own=True)
             yield 1 + sum(len(each) == len(requests) for each in bodies.places.values())

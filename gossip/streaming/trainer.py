@@ -18,6 +18,7 @@ from gossip.loop.trainer import LoopTrainer, Peers
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.mixer import MixStatistics
+from gossip.platforms.limits import thread_time
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest
 from gossip.streaming.device import DeviceModel
@@ -30,7 +31,7 @@ from gossip.training.effect_stages import OnPart, Stage, Stages, Where
 
 class _Steps(LoopSteps):
     def __init__(self, steps: int, update_model: Callable[[], None]) -> None:
-        super().__init__(steps, time.monotonic)
+        super().__init__(steps, time.perf_counter)
         self._update_model = update_model
 
     def on_step(self) -> None:
@@ -122,9 +123,9 @@ class StreamedTrainer(LoopTrainer):
             self.handover.load(self._download, self._donors)
             self.drop_download()
         if not self.replica.is_held:
-            began = time.thread_time()
+            began = thread_time()
             self.replica.flush()
-            self.exchange_cpu.trainer_s += time.thread_time() - began
+            self.exchange_cpu.trainer_s += thread_time() - began
 
     @property
     def awaits_model(self) -> bool:

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from gossip.errors import SpecError, cause
 from gossip.identity.owner import SwarmName
 from gossip.observe import write_atomically
+from gossip.platforms.files import read_file
 from gossip.protocol.interface.messages import HELPERS_MAX, Thanks
 from gossip.protocol.node import Node
 
@@ -110,7 +111,7 @@ class Keeper:
 def read_record(path: Path) -> Record | None:
     """The content of a thanks.json; None where there is none. Raises SpecError."""
     try:
-        record = msgspec.json.decode(path.read_bytes(), type=Record)
+        record = msgspec.json.decode(read_file(path), type=Record)
         if record.format != FORMAT:
             raise ValueError("not of this version of gossip")
     except FileNotFoundError:

@@ -16,11 +16,12 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # no tick
 from __future__ import annotations
 
 from gossip.errors import MissingExtraError
+from gossip.platforms.shell import install_extra
 
 try:
     import torch as _  # noqa: F401
 except ModuleNotFoundError as error:
-    raise MissingExtraError("gossip.torch needs PyTorch: pip install 'gossip-sgd[torch]'") from error
+    raise MissingExtraError(f"gossip.torch needs PyTorch: {install_extra('torch')}") from error
 
 from gossip.torch.checkpoint import load, restore, save
 from gossip.torch.joining import join

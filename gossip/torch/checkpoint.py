@@ -18,6 +18,7 @@ from torch import nn
 
 from gossip.errors import SpecError, cause
 from gossip.loop.saved_member import SavedMember, read_saved_member
+from gossip.platforms.files import replace_file
 from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import OneOrMore
 from gossip.torch.ranks import Ranks
@@ -43,7 +44,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         torch.save(states, temporary)
-        temporary.replace(file)
+        replace_file(temporary, file)
         if member is None:  # the run is over: nobody will come back
             _beside(file).unlink(missing_ok=True)
         else:

@@ -64,7 +64,7 @@ class Ranks:
         self._rank, self._ranks = distributed.get_rank(self._group), distributed.get_world_size(self._group)
         self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule)
         self._member: Swarm | None = None
-        self._steps, self._shared_at = 0, time.monotonic()
+        self._steps, self._shared_at = 0, time.perf_counter()
         self.is_first = self._rank == 0  # the rank that exchanges
         self._share(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
@@ -117,11 +117,11 @@ class Ranks:
 
     def _share(self, act: Callable[[Any], None]) -> None:
         """The first rank calls `act` with its Swarm; then all take its state. Raises GossipError on all ranks."""
-        state, cause, began = None, None, time.monotonic()
+        state, cause, began = None, None, time.perf_counter()
         if self.is_first:
             try:
                 act(self._member)
-                state = self._state(time.monotonic() - began)
+                state = self._state(time.perf_counter() - began)
             except Exception as error:  # a user's rule may raise anything, and the other ranks must not wait forever
                 state, cause = str(error) if isinstance(error, GossipError) else repr(error), error
         if isinstance(state := self._from_first(state), str):
@@ -129,12 +129,12 @@ class Ranks:
         attributes, self._controls, self._period, layout = state
         vars(self).update(attributes)
         self._share_tensors(layout)
-        self._steps, self._shared_at = 0, time.monotonic()
+        self._steps, self._shared_at = 0, time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
         """What the first rank broadcasts. The next time is when the swarm wants a sync, and the budget allows one."""
         assert self._member is not None
-        trainer, elapsed_s = self._member._trainer, max(1e-6, time.monotonic() - self._shared_at)
+        trainer, elapsed_s = self._member._trainer, max(1e-6, time.perf_counter() - self._shared_at)
         period = max(trainer.sync.every, round(self._steps * sync_s / elapsed_s / trainer.sync.budget))
         attributes = {name: getattr(self._member, name) for name in (*SHARED, *RATES)}
         return attributes, trainer.step_controls(), period, self._new_layout()

@@ -159,7 +159,7 @@ class Swarm(LoopMember):
         self._compare_buffers()
 
     def _compare_buffers(self) -> None:
-        if (now := time.monotonic()) < self._buffers_at:
+        if (now := time.perf_counter()) < self._buffers_at:
             return
         self._buffers_at = now + BUFFERS_EVERY_S
         if ours := self._buffers.sketch():

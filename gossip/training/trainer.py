@@ -42,6 +42,7 @@ from gossip.models.interface import (
     slots_of,
     variances_of,
 )
+from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
@@ -185,10 +186,10 @@ class Trainer:
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
         """Make a step and measure it. Returns a report after every `period` steps, or earlier where steps are long."""
-        began, exchanged_s = time.thread_time(), self.exchange_cpu.trainer_s
+        began, exchanged_s = thread_time(), self.exchange_cpu.trainer_s
         loss = self.step()
         exchanged_s = self.exchange_cpu.trainer_s - exchanged_s
-        gap_s = self._times.on_step(loss, time.thread_time() - began - exchanged_s)
+        gap_s = self._times.on_step(loss, thread_time() - began - exchanged_s)
         self.longest_gap_s = max(self.longest_gap_s, gap_s)
         if not math.isfinite(loss):
             return ev.TrainingFailed(self.steps, loss, self.broke_at)
@@ -494,18 +495,18 @@ class _StepTimes:
 
     def __init__(self) -> None:
         self.seconds = 0.0  # that the steps since the last `take` took
-        self._last = time.monotonic()
+        self._last = time.perf_counter()
         self._gaps: list[float] = []
         self._losses: list[float] = []
         self._loss = 0.0  # the last that was told
         self._cpu_s = 0.0
 
     def restart(self) -> None:
-        self._last = time.monotonic()
+        self._last = time.perf_counter()
 
     def on_step(self, loss: float, cpu_s: float) -> float:
         """Returns the time since the last step."""
-        now = time.monotonic()
+        now = time.perf_counter()
         gap, self._last = now - self._last, now
         self.seconds += gap
         self._gaps.append(gap)

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import IO, cast
 
 import numpy as np
@@ -25,7 +25,9 @@ from gossip.kernels.denormals import flush_denormals
 from gossip.mixing import mixer
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
-from gossip.util.limits import available_cores, available_memory
+from gossip.platforms.limits import available_cores, available_memory
+from gossip.platforms.pipes import PipeReader
+from gossip.platforms.processes import spawn
 
 OnStep = Callable[[int, int, str], object]
 
@@ -60,7 +62,7 @@ def help_compiling() -> None:
         if name in LINKING:
             link()
         steps[name]()
-        print(name, flush=True)
+        print(f"{name}\n", end="", flush=True)  # in one write
 
 
 def _compile_with(count: int, names: list[str], on_step: OnStep) -> None:
@@ -68,23 +70,24 @@ def _compile_with(count: int, names: list[str], on_step: OnStep) -> None:
     waiting, shared = list(names), set(steps_to_link())
     busy: dict[subprocess.Popen[bytes], str] = {}
     with ExitStack() as stack:
-        idle = [stack.enter_context(_helper()) for _ in range(count)]
+        idle = [stack.enter_context(start_helper()) for _ in range(count)]
         selector = stack.enter_context(selectors.DefaultSelector())
         for helper in idle:
             stack.callback(helper.kill)
-            selector.register(cast(IO[bytes], helper.stdout), selectors.EVENT_READ, helper)
+            output = stack.enter_context(closing(PipeReader(cast(IO[bytes], helper.stdout).fileno())))
+            selector.register(output, selectors.EVENT_READ, helper)
         on_step(0, len(names), names[0])
         while busy or (idle and waiting):
             while idle and (name := next((n for n in waiting if n not in LINKING or not shared), "")):
                 helper = idle.pop()
                 waiting.remove(name)
                 busy[helper] = name
-                with suppress(BrokenPipeError):  # the helper has ended: the end of its output is noticed below
+                with suppress(OSError):  # the helper has ended: the end of its output is noticed below
                     cast(IO[bytes], helper.stdin).write(f"{name}\n".encode())
             for key, _ in selector.select():
                 helper = key.data
                 shared.discard(busy.pop(helper))
-                if cast(IO[bytes], helper.stdout).readline():
+                if cast(PipeReader, key.fileobj).read():
                     idle.append(helper)
                 else:
                     selector.unregister(key.fileobj)
@@ -92,10 +95,11 @@ def _compile_with(count: int, names: list[str], on_step: OnStep) -> None:
                     on_step(len(names) - len(left), len(names), left[0])
 
 
-def _helper() -> subprocess.Popen[bytes]:
+def start_helper() -> subprocess.Popen[bytes]:
+    """A process that runs `help_compiling`."""
     command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
     pipe = subprocess.PIPE
-    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
+    return spawn(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
 
 
 def _steps() -> Iterator[tuple[str, Callable[[], object]]]:

@@ -48,7 +48,7 @@ class SwarmView:
         self.rows: dict[str, NodeHistory] = {}
         self.progress = 0.0
         self.notes: list[str] = []  # the latest messages, the newest last
-        self._began = time.monotonic()
+        self._began = time.perf_counter()
 
     def on_event(self, event: Event) -> None:
         if event["node"] not in self.rows:
@@ -63,7 +63,7 @@ class SwarmView:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         rows = [_cells(row) for row in self.rows.values()]
         yield table_that_fits(self.title, COLUMNS, rows, FIRST_TO_GO, console, options.max_width)
-        text = f"{self.progress:4.0%} of the run, {time.monotonic() - self._began:.0f} s"
+        text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._began:.0f} s"
         bar = Table.grid(padding=(0, 1))
         bar_width = min(40, max(4, options.max_width - len("swarm") - len(text) - 2))
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
@@ -226,8 +226,8 @@ class SwarmConsole:
         if self._live is not None and event["event"] == "status":
             # Not earlier: the table hides the cursor, and a signal could have ended the process without restoring it.
             self._live.start()
-        if self._live is None and event["event"] == "status" and time.monotonic() >= self._line_at:
-            self._line_at = time.monotonic() + self.line_every_s
+        if self._live is None and event["event"] == "status" and time.perf_counter() >= self._line_at:
+            self._line_at = time.perf_counter() + self.line_every_s
             self.show()
 
     def show(self) -> None:
@@ -253,9 +253,9 @@ class SwarmConsole:
             width = min(78, self.console.width - 1)
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
-            self._line_at = time.monotonic() + PATIENCE_S  # loading them is no news
-        elif line and time.monotonic() >= self._line_at:
-            self._line_at = time.monotonic() + self.line_every_s
+            self._line_at = time.perf_counter() + PATIENCE_S  # loading them is no news
+        elif line and time.perf_counter() >= self._line_at:
+            self._line_at = time.perf_counter() + self.line_every_s
             self.say(line)
 
     def note(self, line: str) -> None:

@@ -13,13 +13,11 @@ from pathlib import Path
 
 from PIL import ImageDraw, ImageFont, features
 
+from gossip.platforms.folders import FONTS
+
 Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
-FOLDERS = (
-    "/usr/share/fonts", "/usr/local/share/fonts", "~/.local/share/fonts", "~/.fonts",
-    "/System/Library/Fonts", "/Library/Fonts", "~/Library/Fonts",
-)  # fmt: skip
-FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular")  # each has many scripts
+FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")  # each has many scripts
 STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
 NEVER = "lastresort"  # macOS's font of boxes
 NO_LETTER = "\U0010ffff"  # drawn as a font draws what it does not have
@@ -29,7 +27,7 @@ UNKNOWN = "?"
 class Writer:
     """Measures and draws lines of text. size: in pixels. folders: of font files, searched only beyond ASCII."""
 
-    def __init__(self, size: int, folders: Sequence[str] = FOLDERS) -> None:
+    def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
         self._size, self._folders = size, folders
         self._own = ImageFont.load_default(size=size)
         self._fonts: dict[Path, ImageFont.FreeTypeFont | None] = {}

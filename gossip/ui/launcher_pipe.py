@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from gossip.observe import Event, strict_json
+from gossip.platforms.pipes import PipeWriter
 
 # Events that are never sent: there are hundreds a second. The node's own events.jsonl has them.
 TOO_MANY_TO_FOLLOW = ("exchange_mixed", "exchange_answered", "exchange_skipped")
@@ -29,13 +29,12 @@ class FollowedConsole:
         self._missed = 0
 
     def __enter__(self) -> FollowedConsole:
-        os.set_blocking(self._fd, False)
+        self._pipe = PipeWriter(self._fd)
         return self
 
     def __exit__(self, *_: object) -> None:
         """Send the buffered events. The node has ended, so it may wait for the launcher now."""
-        os.set_blocking(self._fd, True)
-        self._push()
+        self._pipe.finish(self._waiting)
 
     def say(self, line: str) -> None:
         """Nothing: the launcher reads events only."""
@@ -67,9 +66,9 @@ class FollowedConsole:
         """Write the buffered events. False where the pipe is full."""
         while self._waiting:
             try:
-                del self._waiting[: os.write(self._fd, self._waiting)]
+                del self._waiting[: self._pipe.write(self._waiting)]
             except BlockingIOError:
                 return False
-            except BrokenPipeError:
+            except ConnectionError:
                 self._waiting.clear()  # the launcher has ended; this node ends too, because its standard input closes
         return True

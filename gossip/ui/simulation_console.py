@@ -23,11 +23,11 @@ class SimulationView(SwarmView):
 
     def begin(self) -> None:
         """The simulation starts now. The time spent on preparing it does not count."""
-        self._began = time.monotonic()
+        self._began = time.perf_counter()
 
     def how_far(self) -> str:
         """The progress as text: "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
-        passed_s = time.monotonic() - self._began
+        passed_s = time.perf_counter() - self._began
         left = ""
         if self.progress > 0.01:
             left = f"; about {duration(passed_s * (1 - self.progress) / self.progress)} left"

@@ -17,6 +17,9 @@ import sys
 import unicodedata
 from typing import Any
 
+from gossip.platforms import IS_WINDOWS
+from gossip.platforms.pipes import is_broken_pipe, redirect_to_null
+
 # Replacements for characters that gossip and rich print, each of the same width, so that tables stay aligned.
 _PLAIN = dict(zip("·…±×–—‘’“”", "..~x--''\"\"", strict=True))
 _ERRORS = "gossip_plain"
@@ -40,12 +43,12 @@ class _Output(io.FileIO):
                 signal.default_int_handler,
             )
             # Later output is discarded. Not so for a full disk during a run: it may have room again.
-            if error.errno == errno.EPIPE or not is_under_way:
-                os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
+            if is_broken_pipe(error) or not is_under_way:
+                redirect_to_null(self.fileno())
             if is_under_way:
                 return len(data)
-            if error.errno == errno.EPIPE:
-                raise  # click and rich end the command without a message
+            if is_broken_pipe(error):
+                raise BrokenPipeError(errno.EPIPE, "Broken pipe") from None  # click and rich then end without a message
             from gossip.errors import GossipError
 
             raise GossipError(f"cannot write the output ({error.strerror})") from error
@@ -61,6 +64,11 @@ def prepare() -> None:
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the stream is closed, or has no file
+            if IS_WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
+                stream.reconfigure(errors=_ERRORS)
+                continue
+            if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):  # no legacy code page has every name's letters
+                stream.reconfigure(encoding="utf-8")
             output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
             is_ascii = codecs.lookup(stream.encoding).name == "ascii"
             encoding = _ASCII if is_ascii else stream.encoding

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import BinaryIO
 
+from gossip.platforms.files import long_path, open_descriptor, replace_file
+
 # Errors of fsync(2) where a file system does not support it. Some shared and network file systems support it for files
 # only (EINVAL; BSDs: EBADF). EIO, ENOSPC and EDQUOT are not in this list, because then data may be lost.
 NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
@@ -39,17 +41,18 @@ def write_parts_atomically(
     path.parent.mkdir(parents=True, exist_ok=True)
     # A random number, because containers that share a folder can have the same process id. Not mkstemp, because no
     # other user could read its file.
-    temporary = path.with_name(f".{path.name}.{secrets.randbits(48)}")
+    temporary = long_path(path.with_name(f".{path.name}.{secrets.randbits(48)}"))
     try:
         with open_new(temporary, mode) as file:
             for part in parts:
                 file.write(part)
-            file.flush()
             if beginning is not None:
-                os.pwrite(file.fileno(), beginning(), 0)
+                file.seek(0)
+                file.write(beginning())
+            file.flush()
             if durable:
                 sync(file.fileno())
-        temporary.replace(path)
+        replace_file(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
     if durable:
@@ -64,7 +67,7 @@ def is_temporary(path: Path) -> bool:
 def open_new(path: Path, mode: int) -> BinaryIO:
     """Create a file that has these permissions from the start, so that nobody can open it before a chmod."""
     path.unlink(missing_ok=True)
-    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
+    return os.fdopen(open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
 
 
 def sync(fd: int) -> None:
@@ -78,8 +81,8 @@ def sync(fd: int) -> None:
 
 def _sync_folder(path: Path) -> None:
     try:
-        folder = os.open(path, os.O_RDONLY)
-    except PermissionError:  # a folder may be writable and not readable
+        folder = open_descriptor(path, os.O_RDONLY)
+    except PermissionError:  # a folder may be writable and not readable, and Windows opens none
         return
     try:
         sync(folder)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from pairs import figures_in, table
 from step_profile import name_of
 
@@ -23,6 +24,7 @@ def test_the_table_has_medians_and_leaves_out_what_one_side_lacks() -> None:
     assert lines[2:] == ["| a | 3 | 2 | 1.50 |", "| b | 1 |  |  |", "| c |  | 12,346 |  |"]
 
 
+@pytest.mark.not_under_wine("has no git")
 def test_an_unknown_commit_is_refused_before_anything_runs() -> None:
     words = [sys.executable, BENCH / "pairs.py", "no-such-commit", "--keys", "seconds", "--", "bench/fresh_demo.py"]
     done = subprocess.run(words, capture_output=True, text=True, check=False)

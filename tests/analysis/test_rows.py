@@ -29,6 +29,7 @@ def test_concurrent_runs_each_get_a_whole_line(tmp_path: Path, monkeypatch: pyte
     assert set(lines[0]) == {"commit", "dirty", "machine", "kind", "row"} and lines[0]["row"]["loss"] is None
 
 
+@pytest.mark.not_under_wine("has no git")
 def test_changed_code_is_marked_but_new_rows_are_not(tmp_path: Path) -> None:
     assert rows.version_of(tmp_path) == {"commit": None, "dirty": None}
     for name in ("rows.jsonl", "code.py"):

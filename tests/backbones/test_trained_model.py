@@ -28,13 +28,13 @@ from gossip.data.chunks import NAMES, RECIPE
 from gossip.data.previews import PREVIEWS
 from gossip.data.store import cache_of
 from gossip.errors import DataError, SpecError
+from gossip.platforms.limits import available_cores
 from gossip.runs import RunFolder
 from gossip.runs.many_photos import AHEAD, read_all
 from gossip.runs.run_row import read_row
 from gossip.runs.trained_model import open_checkpoint
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import preparation_of
-from gossip.util.limits import available_cores
 from tests.commands.test_evaluate import gossip, result
 
 RED, BLUE = (np.full((50, 70, 3), COLOURS[name], np.uint8) for name in ("red", "blue"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import resource
 import shutil
 import socket
 import ssl
@@ -103,6 +102,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
     server = Hub()
     monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/")
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_pause(seconds)})
@@ -139,6 +139,7 @@ def failure() -> str:
 @contextmanager
 def files_of_at_most(size: int) -> Iterator[None]:
     """Writes fail as they do at a quota, of which the free space says nothing. Python ignores SIGXFSZ."""
+    resource = pytest.importorskip("resource", reason="needs POSIX")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
     try:
@@ -205,7 +206,7 @@ def test_a_blocked_host_behind_a_redirect_is_named(server: Hub) -> None:
     assert "localhost, to which 127.0.0.1 redirects, cannot be reached" in error and "allow localhost in" in error
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs a POSIX system with openssl")
 def test_an_untrusted_certificate_is_named_and_the_advice_works(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     make = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
     subprocess.run(f"{make}127.0.0.1".split(), check=True, capture_output=True)

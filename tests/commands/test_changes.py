@@ -160,7 +160,7 @@ CHANGES = [
     Change("node t.csv", "--label ward", lambda now: now.experiment.recipe.label == "ward", True),
     Change(JOINER, "--as grey=blue", lambda now: now.counts == {"red": 5, "blue": 5}),
     Change(JOINER, "--join OTHER_TICKET", lambda now: now.run == "yard-2"),
-    Change(JOINER, "--key new.key", lambda now: now.run == "yard-2" and "--run-dir runs/yard" in now.said),
+    Change(JOINER, "--key new.key", lambda now: now.run == "yard-2" and f"--run-dir {Path('runs/yard')}" in now.said),
     Change(f"{OF_FILE} --shard 0", "--shard 1", lambda now: now.options.shard == 1, True),
     Change(OF_FILE, "--data-dir yard", lambda now: now.experiment.node.data_dir == "yard"),
     Change(f"{OF_FILE} --run-dir a", "--backbone tiny", lambda now: now.experiment.recipe.backbone == "tiny", True),

@@ -12,6 +12,7 @@ from PIL import Image, ImageDraw
 from gossip.api import experiment
 from gossip.cli import cli
 from gossip.errors import GossipError
+from gossip.platforms import shell
 
 
 @pytest.fixture
@@ -85,6 +86,10 @@ def test_options_for_data_go_with_data() -> None:
 
 def test_a_quoted_tilde_is_the_home_folder(pictures: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(pictures.parent))
-    assert "gossip train '" in run("data", "prepare", "~/my shapes/", "--out", "~/my set").stdout
+    monkeypatch.setenv("USERPROFILE", str(pictures.parent))
+    assert (
+        f"gossip train {shell.quote(pictures.parent / 'my set')}"
+        in run("data", "prepare", "~/my shapes/", "--out", "~/my set").stdout
+    )
     assert "every chunk is as it was" in run("data", "verify", "~/my set").stdout
     assert (pictures.parent / "my set").is_dir() and not list(Path().iterdir())

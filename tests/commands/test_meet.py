@@ -44,6 +44,7 @@ def waiting_at(port: int) -> Iterator[None]:
         yield
 
 
+@pytest.mark.posix("SIGTERM")
 def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
     with started("meet", "--host", "127.0.0.1", "--port", "0") as process:
         assert process.stdout is not None

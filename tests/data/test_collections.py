@@ -256,6 +256,7 @@ def test_tables_of_labels(tmp_path: Path) -> None:
     assert classes(write(tmp_path / "packed", {"images.zip": zipped(filled("train, valid"))} | tables)) == BOTH
 
 
+@pytest.mark.posix("links and FIFOs")
 def test_links_and_pipes(tmp_path: Path) -> None:
     root = write(tmp_path, filled("in/lotus, elsewhere")) / "in"
     for link, target in {"rose": "../elsewhere", "best": "lotus", "up": "..", "lotus/gone.jpg": "nowhere"}.items():

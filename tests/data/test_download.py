@@ -253,5 +253,5 @@ def test_all_proxy_is_never_bypassed(server: Server, fetch: Fetching, monkeypatc
     server.answers = [send_rest()]
     assert fetch("http://data.invalid/data.gz") == CONTENT
     monkeypatch.setenv("all_proxy", f"socks5://{proxy}")
-    with pytest.raises(DataError, match=r"SOCKS proxy cannot be used.*\(from all_proxy\)"):
+    with pytest.raises(DataError, match=r"(?i)SOCKS proxy cannot be used.*\(from all_proxy\)"):
         fetch("http://data.invalid/data.gz")

@@ -127,6 +127,7 @@ def test_classes_in_numbered_names(tmp_path: Path, name: str) -> None:
         open_source(write(tmp_path / "camera", devices))
 
 
+@pytest.mark.posix("file names that are bytes")
 def test_folders_named_by_old_systems(tmp_path: Path) -> None:
     """In bytes that are not UTF-8."""
     root = write(tmp_path, pictures("dog/") | pictures("old/"))

@@ -32,7 +32,7 @@ def test_what_cannot_be_read_says_what_to_do(tmp_path: Path, monkeypatch: pytest
     with pytest.raises(DataError, match=r"cannot be read as a spreadsheet .*; save it as CSV"):
         open_source(tmp_path / "t.xlsx")
     monkeypatch.setitem(sys.modules, "python_calamine", None)
-    with pytest.raises(DataError, match=r"pip install 'gossip-sgd\[excel\]'; or save it as CSV"):
+    with pytest.raises(DataError, match=r"pip install .gossip-sgd\[excel\].; or save it as CSV"):
         open_source(tmp_path / "t.xlsx")
 
 

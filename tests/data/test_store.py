@@ -318,8 +318,8 @@ def test_a_download_is_kept_elsewhere_where_the_cache_cannot_be_written(
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file" / "cache"))
     assert load_dataset(tiny(server)).test_labels.tolist() == [1]
     told = capsys.readouterr().err
-    assert f"{tmp_path}/file/cache cannot be written (Not a directory), so downloads are kept in" in told
-    assert told.count("GOSSIP_CACHE=FOLDER") == 1, "once for all four files"
+    assert f"{tmp_path / 'file/cache'} cannot be written (" in told and "), so downloads are kept in" in told
+    assert told.count("GOSSIP_CACHE") == 1, "once for all four files"
     assert load_dataset(tiny(), progress=lambda *_: None).test_labels.tolist() == [1] and not capsys.readouterr().err
 
 
@@ -342,6 +342,7 @@ def test_a_user_without_a_home_has_no_cache(tmp_path: Path, monkeypatch: pytest.
     assert load_dataset(tiny(), str(tmp_path)).test_labels.tolist() == [1]
 
 
+@pytest.mark.posix("umask")
 def test_others_may_read_a_shared_cache(tmp_path: Path, server: str, cache: Path) -> None:
     """As far as the user's umask lets them."""
     write_files(tmp_path / "site")

@@ -86,8 +86,8 @@ def run_job(number: str, shell: str) -> None:
     kill_at = math.inf
     while top.poll() is None or (kill_at < math.inf and members(top.pid)):
         if kill_at == math.inf and file(number, "deleted").exists():
-            kill_at = time.monotonic() + KILL_DELAY_S
-        if time.monotonic() > kill_at:
+            kill_at = time.perf_counter() + KILL_DELAY_S
+        if time.perf_counter() > kill_at:
             break
         time.sleep(POLL_EVERY_S)
     send(number, signal.SIGKILL)

@@ -193,12 +193,14 @@ class Laboratory:
 
     def swarm(self, *words: str, status: int = 0) -> str:
         """What the command printed; it must end with this exit status."""
-        began, process = time.monotonic(), self.start(*words)
+        began, process = time.perf_counter(), self.start(*words)
         try:
             output, _ = process.communicate(timeout=patient(240))
         finally:
             process.kill()
-        print(f"$ swarm.py {' '.join(words[:2])} -> {process.returncode}, {time.monotonic() - began:.1f} s\n{output}")
+        print(
+            f"$ swarm.py {' '.join(words[:2])} -> {process.returncode}, {time.perf_counter() - began:.1f} s\n{output}"
+        )
         assert process.returncode == status, output
         return output
 

@@ -50,7 +50,7 @@ def test_a_step_begins_once_all_that_it_links_is_compiled(tmp_path: Path) -> Non
     done = story.index("end a step")
     assert all(f"begin {name}" in story[done:] for name in compiling.AFTER_A_STEP)
     assert sorted(story) == sorted(f"{what} {name}" for what in ("begin", "end") for name in (*SHARED, *compiling.LAST))
-    assert told == sorted(set(told)) and told[0] == 0
+    assert told == sorted(set(told)), "progress only grows; how much of it the caller sees depends on the scheduler"
 
 
 def test_a_helper_that_fails_holds_nobody_up(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from processes import spec_text, wait_until
 
 from gossip.cli import cli
 from gossip.observe import read_events
+from gossip.platforms.files import is_private
 from gossip.spec import load
 
 DEPLOY = CHECKOUT / "deploy"
@@ -126,7 +127,7 @@ def test_rented_machines_join_at_the_first_one(tmp_path: Path) -> None:
     begins_and_joins(first, other)
     assert other["ticket"] == "192.0.2.1:7700" and load(first["spec"]).node.listen.endswith(":7700")
     assert first["secret_file"].read_text() == given["GOSSIP_SECRET"]
-    assert first["secret_file"].stat().st_mode & 0o077 == 0
+    assert is_private(first["secret_file"])
 
 
 # -- The image ------------------------------------------------------------------------------------------

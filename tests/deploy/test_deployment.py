@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 from pathlib import Path
@@ -20,6 +19,7 @@ from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.errors import SpecError
 from gossip.identity.owner import load_owner_key
+from gossip.platforms.files import is_private
 from gossip.spec import load
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -33,7 +33,7 @@ def test_the_owner_of_a_swarm_is_who_deploys_it(tmp_path: Path) -> None:
         owned = state.owned(EXPERIMENT)
         assert state.owned(EXPERIMENT) == owned
         state.keep_experiment(owned)
-    assert state.owner_key.stat().st_mode & 0o777 == 0o600
+    assert is_private(state.owner_key)
     assert load(state.spec).owner == load_owner_key(state.owner_key).public
     assert load(state.spec).hash == owned.hash
     secret = state.owner_key.read_text().split()[-1]
@@ -49,6 +49,7 @@ def test_an_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> 
 
 def test_a_folder_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """NFS without a lock server, here or on a host: nobody is kept out there, and nobody stopped."""
+    fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def flock(file: Any, operation: int) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))

@@ -17,10 +17,11 @@ def finding(name: str, folder: Path) -> Finding:
     return next(found for found in doctor.check_machine(None, folder) if found.name == name)
 
 
+@pytest.mark.posix("control groups")
 def test_a_container_has_the_cores_and_the_memory_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What the machine's other containers do with its other cores is no fault of ours; more swap would not help."""
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "getloadavg", lambda: (20.0, 20.0, 20.0))
+    monkeypatch.setattr("gossip.deploy.doctor.load_average", lambda: 20.0)
     monkeypatch.setattr(doctor, "available_cores", lambda: 2)
     monkeypatch.setattr(doctor, "available_memory", lambda: min(100_000_000, psutil.virtual_memory().available))
     cores, memory = finding("cores", tmp_path), finding("memory", tmp_path)

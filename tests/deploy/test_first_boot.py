@@ -144,7 +144,7 @@ def test_what_powers_off_at_its_end_needs_no_python_for_it() -> None:
         assert "poweroff" not in boot_script(CLOUDS[name], ends_at, "", "").replace('"systemctl", "poweroff"', "")
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 def test_systemd_understands_its_units(tmp_path: Path) -> None:
     script = boot_script(CLOUDS["aws"], 1.9e9, "", "")
     units = re.findall(r"cat > /etc/systemd/system/(\S+) <<'END_OF_FILE'\n(.*?)END_OF_FILE", script, re.DOTALL)

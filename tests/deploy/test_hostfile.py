@@ -132,6 +132,7 @@ def test_an_ssh_option_that_is_none(option: str) -> None:
         Ssh([option])
 
 
+@pytest.mark.posix("ssh control sockets")
 def test_our_options_come_after_the_users() -> None:
     """Of an option given twice ssh takes the first."""
     words = Ssh(["StrictHostKeyChecking=yes"]).words(Host(target="lab1", port=2222))
@@ -149,6 +150,7 @@ def test_a_line_takes_no_longer_than_it_is_long() -> None:
     assert (host.target, host.slots, host.port) == ("lab1", 2, 22)
 
 
+@pytest.mark.posix("sparse files")
 def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
     """A disk image given by mistake: with a hole, it takes no room here."""
     with (tmp_path / "disk.img").open("wb") as file:

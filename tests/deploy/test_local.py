@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +18,8 @@ from gossip.deploy import local
 from gossip.deploy.local import Launcher
 from gossip.errors import GossipError
 from gossip.observe import read_events
+from gossip.platforms import IS_WINDOWS
+from gossip.platforms.processes import spawn
 from gossip.spec import load
 from gossip.ui.console import SwarmConsole
 
@@ -50,11 +51,10 @@ def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
     def make(*scripts: str) -> Launcher:
         stand_ins = iter(scripts)
 
-        def popen(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
-            return subprocess.Popen([sys.executable, "-c", next(stand_ins)], **options)
+        def popen(command: list[str], own: Any, **options: Any) -> subprocess.Popen[bytes]:
+            return spawn([sys.executable, "-c", next(stand_ins)], own, **options)
 
-        theirs = SimpleNamespace(Popen=popen, PIPE=subprocess.PIPE)
-        monkeypatch.setattr("gossip.process.attached.subprocess", theirs)
+        monkeypatch.setattr("gossip.process.attached.spawn", popen)
         console = SwarmConsole("test", Console(file=io.StringIO()))
         made.append(Launcher(EXPERIMENT, nodes=len(scripts), run_dir=tmp_path / "run", console=console))
         return made[-1]
@@ -134,7 +134,7 @@ def test_a_node_that_is_killed_was_not_a_failure(make_launcher: MakeLauncher) ->
     launcher.kill("n0")
     launcher.watch()
     assert launcher.children["n0"].end == "killed"
-    assert launcher.children["n0"].process.returncode == -signal.SIGKILL
+    assert launcher.children["n0"].process.returncode == (1 if IS_WINDOWS else -signal.SIGKILL)
 
 
 def test_what_is_no_event_is_passed_over(make_launcher: MakeLauncher) -> None:
@@ -168,3 +168,17 @@ def test_a_number_that_is_none_is_written_so_that_everybody_can_read_it(make_lau
     launcher = make_launcher(script(READY, TRAINING, FINISHED | {"loss": float("nan")}))
     assert play(launcher) == {"n0": "finished"}
     assert '"loss":null' in launcher.run_folder.events.read_text()
+
+
+@pytest.mark.parametrize(("progress", "end"), [(0.0, "finished"), (2.0, "left")])
+def test_a_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
+    """One that never is neither keeps the launcher waiting, nor counts as failed."""
+    first = script(READY, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
+        FINISHED
+    )
+    launcher = make_launcher(first, "assert input() == 'TICKET';" + script(FINISHED))
+    launcher.nodes, launcher.latecomers = 1, 1
+    launcher.schedule = [(lambda: launcher.progress >= progress, launcher.admit)]
+    play(launcher)
+    launcher.end_all()
+    assert launcher.children["n1"].end == end

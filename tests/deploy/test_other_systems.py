@@ -22,7 +22,7 @@ def test_the_doctor_says_which_guards_need_linux(tmp_path: Path, monkeypatch: py
     assert last.verdict == WARN and "need Linux" in last.found
 
 
-@pytest.mark.skipif(shutil.which("ps") is None, reason="needs ps")
+@pytest.mark.skipif(shutil.which("ps") is None, reason="needs a POSIX system with ps")
 def test_without_proc_a_process_is_found_again_in_another_time_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

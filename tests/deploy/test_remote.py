@@ -38,6 +38,7 @@ Connect = Callable[..., Ssh]
 def connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Connect:
     """connect(script) -> an Ssh whose command is that script; home is a folder of the test's."""
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
 
     def connect(script: str = HERE) -> Ssh:
         command = tmp_path / "ssh"

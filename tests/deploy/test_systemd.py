@@ -34,7 +34,7 @@ def begun(folder: Path) -> RunFolder:
     return run
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 @pytest.mark.parametrize("name", ["run", 'a folder, "50%" of it $HOME'])
 def test_systemd_understands_it(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No directive it does not know, no word that falls apart, whatever the folder is called."""

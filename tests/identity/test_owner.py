@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pty
 import socket
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from gossip.live.find_swarm import FoundSwarm
 from gossip.live.owner_client import client_of
 from gossip.net.security import mint_permit
 from gossip.net.tickets import mint
+from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 from gossip.spec import load
 
@@ -60,10 +60,11 @@ def test_no_two_commands_have_the_same_bytes(one: tuple[int, str, str], other: t
     assert (signed_bytes(HERE, *one) == signed_bytes(HERE, *other)) == (one == other)
 
 
+@pytest.mark.posix("chmod")
 def test_a_key_file_is_private_and_made_once(tmp_path: Path) -> None:
     path = tmp_path / "owner.key"
     KEY.save(path)
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert is_private(path)
     assert load_owner_key(path).public == KEY.public
     with pytest.raises(NetworkError, match="never overwritten"):
         OwnerKey.new().save(path)
@@ -99,6 +100,7 @@ def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str
 
     stdout: goes there instead, as in `gossip ... | tee log`.
     """
+    pty = pytest.importorskip("pty", reason="needs POSIX")
     ours, theirs = pty.openpty()
     os.write(ours, answer.encode())
     process = subprocess.Popen(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import shutil
-import stat
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from gossip.cli import cli
 from gossip.errors import SpecError
 from gossip.identity.person import NodeNumber, Person, identity_file, read_person
 from gossip.live.node_folder import NewKeys, NodeOptions
+from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 
 ONE, OTHER = b"swarm--1", b"swarm--2"
@@ -29,8 +29,10 @@ def test_a_lost_disk_brings_the_same_key_back() -> None:
     """In each swarm another one, so that nobody can follow a person from run to run."""
     person = Person.new()
     person.save()
-    assert stat.S_IMODE(identity_file().stat().st_mode) == 0o600
-    before = NewKeys(NodeOptions(), ONE).pair
+    assert is_private(identity_file())
+    keys = NewKeys(NodeOptions(), ONE)
+    before = keys.pair
+    keys.release()
     shutil.rmtree(identity_file().parent)
     typed = f"{person.phrase.upper()}\n"
     found = CliRunner().invoke(cli, ["identity", "--restore"], input=typed, catch_exceptions=False)

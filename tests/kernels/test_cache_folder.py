@@ -52,6 +52,7 @@ def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, tempora
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.posix("a temporary folder that users share")
 def test_a_folder_that_others_can_write_to_is_passed_over(temporary: Path) -> None:
     """What lies there is executed, and everybody may make a folder, or a link, of that name in /tmp."""
     name = f"{cache_folder.TEMPORARY_NAME}-{os.geteuid()}"

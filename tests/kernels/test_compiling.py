@@ -19,7 +19,7 @@ def test_the_cache_is_stamped_with_every_kernel_source() -> None:
     """Numba alone would stamp it with step.py, and an upgraded conv.py would go unnoticed."""
     warm_up()
     cache = step.loss_and_grad._cache
-    index = Path(cache.cache_path) / cache._cache_file._index_name
+    index = compiling.kept_in(step.loss_and_grad) / cache._cache_file._index_name
     with index.open("rb") as file:
         pickle.load(file)  # Numba's own version comes first
         stamp, _ = pickle.loads(file.read())

@@ -87,7 +87,7 @@ def download(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[bytes, Any,
     def run(answer: Any, timeouts: Timeouts = TIMEOUTS) -> tuple[bytes, Any, list[WireEvent]]:
         transport: Any = ScriptedTransport(answer)
         others: list[WireEvent] = []
-        monkeypatch.setattr(fetcher, "time", SimpleNamespace(monotonic=lambda: transport.now))
+        monkeypatch.setattr(fetcher, "time", SimpleNamespace(perf_counter=lambda: transport.now))
         client = Fetcher(transport, SPEC, PayloadKind.WORK, others.append)
         content = client.download(PEER, len(CONTENT), lambda offset: (offset, WorkRequest(1, offset)), timeouts)
         return content, transport, others

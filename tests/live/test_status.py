@@ -36,7 +36,7 @@ def experiment(tmp_path: Path) -> Experiment:
 def seen(key: bytes = A, told_by: bytes = A, **status: object) -> Seen:
     state = status.pop("state", State.ALIVE)
     said = Status(1, **status)  # type: ignore[arg-type]
-    return Seen(Update(key, "a.example:1", 3, state, said), told_by, time.monotonic())  # type: ignore[arg-type]
+    return Seen(Update(key, "a.example:1", 3, state, said), told_by, time.perf_counter())  # type: ignore[arg-type]
 
 
 def test_the_swarms_clock_is_what_most_say(experiment: Experiment) -> None:

@@ -65,9 +65,9 @@ def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_an_evaluation_says_how_long_it_took() -> None:
     """The core spaces evaluations by that."""
-    loop, began = Loop(make_trainer()), time.monotonic()
+    loop, began = Loop(make_trainer()), time.perf_counter()
     loop.workers.submit(ev.Evaluate(full=False))
-    assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.monotonic() - began
+    assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.perf_counter() - began
     loop.workers.close()
 
 

@@ -32,6 +32,7 @@ from gossip.mixing.peer_stats import PeerStats
 from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
+from gossip.platforms.files import is_private
 from gossip.protocol import isolation
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.wire_events import LinkDown
@@ -154,7 +155,7 @@ def test_one_that_was_killed_comes_back_as_itself(tmp_path: Path) -> None:
     assert saved is not None
     saved.policy["alignment"] = {"value": saved.policy.pop("persistence")}  # version 0.4.0 had this key instead
     saved.write(tmp_path / "member")
-    assert (tmp_path / "member").stat().st_mode & 0o077 == 0, "it holds keys"
+    assert is_private(tmp_path / "member"), "it holds keys"
     kept = weights[1].w.copy()
     other._node.stop("as if killed")
 
@@ -463,6 +464,7 @@ def test_a_loop_without_steps_is_told(tmp_path: Path) -> None:
                 pass
 
 
+@pytest.mark.posix("fork")
 def test_a_fork_cannot_train(tmp_path: Path) -> None:
     """Its copy of the member has no node behind it, so its steps would reach nobody."""
     with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
@@ -497,9 +499,9 @@ def test_the_members_mean_can_be_evaluated(tmp_path: Path) -> None:
         assert np.abs(weights[0].w - 1.0 - np.linspace(0, 1, 20_000)).max() < 0.03
     assert np.array_equal(weights[0].w, own), "it goes on from its own"
     others[0].log(loss=0.25)
-    deadline = time.monotonic() + 120
+    deadline = time.perf_counter() + 120
     while not any(record["loss"] == 0.25 for record in first.status()):
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         others[0].step()
         time.sleep(0.05)
     records = first.status()
@@ -572,9 +574,9 @@ def test_a_ban_ends_the_tickets_that_a_member_has_shown(tmp_path: Path) -> None:
 
 
 def wait_until(is_so: Callable[[], bool], within_s: float = 120.0) -> None:
-    deadline = time.monotonic() + within_s
+    deadline = time.perf_counter() + within_s
     while not is_so():
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         time.sleep(0.01)
 
 

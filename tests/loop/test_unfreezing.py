@@ -36,11 +36,11 @@ class Network:
 
 
 def step_until(is_so: Callable[[], bool], *both: LoopMember) -> None:
-    deadline = time.monotonic() + 120
+    deadline = time.perf_counter() + 120
 
     def train(member: LoopMember) -> None:
         while not is_so():
-            assert time.monotonic() < deadline
+            assert time.perf_counter() < deadline
             member.step()
             time.sleep(0.005)
 

@@ -148,7 +148,7 @@ def test_without_onnx_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, t
     from gossip.models.onnx import to_onnx
 
     monkeypatch.setitem(sys.modules, "onnx", None)
-    with pytest.raises(MissingExtraError, match=r"pip install 'gossip-sgd\[onnx\]'"):
+    with pytest.raises(MissingExtraError, match=r"pip install .gossip-sgd\[onnx\]."):
         to_onnx(random_model(("dense classes",), (2, 2, 1), 2))
 
 

@@ -177,6 +177,7 @@ def test_what_is_no_file(tmp_path: Path) -> None:
             read(path)
 
 
+@pytest.mark.posix("sparse files")
 def test_a_header_as_long_as_allowed_is_all_that_is_read(tmp_path: Path) -> None:
     """A sparse file of a terabyte is refused at once."""
     path = tmp_path / "model"

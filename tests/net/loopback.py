@@ -62,9 +62,9 @@ MakeNode = Callable[..., LoopbackNode]
 
 def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = BUSY_S) -> None:
     """Let the nodes run by turns until `is_done`."""
-    deadline = time.monotonic() + within_s
+    deadline = time.perf_counter() + within_s
     while not is_done():
-        assert time.monotonic() < deadline, f"not within {within_s} s; " + " | ".join(
+        assert time.perf_counter() < deadline, f"not within {within_s} s; " + " | ".join(
             str(getattr(node, "said", node)) for node in nodes
         )
         for node in nodes:
@@ -133,7 +133,7 @@ def play_in_own_network(prepare: str, script: str) -> None:
     try:
         subprocess.run([*inside, prepare], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:
-        pytest.skip(f"needs a network namespace: {getattr(error, 'stderr', error)}")
+        pytest.skip(f"needs a POSIX system with a network namespace: {getattr(error, 'stderr', error)}")
     environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
     command = [*inside, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
     played = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=2 * BUSY_S, check=False)

@@ -46,8 +46,8 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
         node.dial(KEYS["listen"].public, f"{ip}:{PORT}")
     while not (up := [event for event in node.poll(1.0) if isinstance(event, LinkUp)]):
         pass
-    peer, began = up[0].peer, time.monotonic()
-    while (elapsed := time.monotonic() - began) < RUN_S:
+    peer, began = up[0].peer, time.perf_counter()
+    while (elapsed := time.perf_counter() - began) < RUN_S:
         node.poll(0.01)
         if elapsed < talk_s:
             node.send(peer, [rng.randbytes(rng.choice([0, 40, 222, 223, 900]))], "membership")

@@ -130,11 +130,11 @@ def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, mon
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * BUSY_S)
     node = make_node(listens=False)
     with swallowing_address() as silent:
-        began = time.monotonic()
+        began = time.perf_counter()
         node.dial(b"k" * 32, silent, connect_s=0.2)
         poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
-    assert 0.2 <= time.monotonic() - began < BUSY_S
+    assert 0.2 <= time.perf_counter() - began < BUSY_S
 
 
 @pytest.mark.slow

@@ -218,7 +218,7 @@ def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, mo
     monkeypatch.setattr(flooding, "CLOSED_S", 0.5)
     node, late = make_node(), make_node()
     guard = node._intake.guard
-    while guard.allows_link("127.0.0.1", time.monotonic()):
+    while guard.allows_link("127.0.0.1", time.perf_counter()):
         pass
     poll_until(lambda: node._incoming.listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]
     poll_until(lambda: not node._incoming.listener._ignored, node)  # type: ignore[union-attr]

@@ -107,10 +107,10 @@ def test_a_failed_join_says_why_in_time(
         ticket = mint(SWARM_KEY, [(closed_address(), b"k" * 32)], 60, now=time.time())
     if trouble == "not a gossip node":
         ticket = mint(SWARM_KEY, [(f"127.0.0.1:{server.getsockname()[1]}", b"k" * 32)], 60, now=time.time())
-    began = time.monotonic()
+    began = time.perf_counter()
     with server, running(member), pytest.raises(NetworkError, match=sentence) as refusal:
         join_swarm(newcomer, ticket, timeout_s=timeout_s, spec=b"other" if trouble == "another spec" else b"")
-    took_s = time.monotonic() - began
+    took_s = time.perf_counter() - began
     assert took_s >= timeout_s or not may_pass
     assert took_s < BUSY_S
     assert "\n" not in str(refusal.value)
@@ -165,10 +165,10 @@ def test_one_members_refusal_of_a_ticket_is_enough(make_node: MakeNode) -> None:
     """A wrong ticket does not become right while we wait for a second member that is gone."""
     member, gone, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
     gone.close()
-    began = time.monotonic()
+    began = time.perf_counter()
     with running(member), pytest.raises(NetworkError, match=r"BAD_TICKET.*UNREACHABLE"):
         join_swarm(newcomer, ticket_of(member, gone, swarm_key=b"x" * 32), timeout_s=2 * BUSY_S)
-    assert time.monotonic() - began < BUSY_S
+    assert time.perf_counter() - began < BUSY_S
 
 
 def test_a_member_whose_clock_is_off_is_told_so_and_not_sent_for_a_ticket(make_node: MakeNode) -> None:

@@ -33,9 +33,9 @@ T = TypeVar("T")
 
 
 def wait_until(is_true: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.perf_counter() + PATIENCE_S
     while not is_true():
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         time.sleep(0.002)
 
 
@@ -300,7 +300,7 @@ def test_a_token_works_once(scene: Scene) -> None:
 
 
 def test_silent_connections_and_unused_tokens_expire(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = types.SimpleNamespace(monotonic=lambda: 0.0)  # of the sweeps: nothing expires until it is set
+    clock = types.SimpleNamespace(perf_counter=lambda: 0.0)  # of the sweeps: nothing expires until it is set
     monkeypatch.setattr(server, "time", clock)
     point = scene.open(token_s=0.1)
     mute, idle = scene.wire(), scene.wire()
@@ -311,10 +311,10 @@ def test_silent_connections_and_unused_tokens_expire(scene: Scene, monkeypatch: 
     caller.greet()
     caller.send(frames.Call(1, bytes(32), keys.public))
     token = caller.next(frames.Introduction).token
-    clock.monotonic = lambda: time.monotonic() + DEFAULTS.idle_s
+    clock.perf_counter = lambda: time.perf_counter() + DEFAULTS.idle_s
     for wire in (mute, idle, caller):
         wire.rest()
-    clock.monotonic = lambda: 0.0
+    clock.perf_counter = lambda: 0.0
     late = scene.wire()
     late.greet()
     late.send(frames.RelayRequest(2, token))
@@ -353,10 +353,10 @@ def test_calls_beyond_a_limit_are_refused(scene: Scene, limit: dict[str, Any]) -
 def test_a_relay_keeps_to_its_rate(scene: Scene) -> None:
     scene.open(relay_bytes_per_s=200_000)
     one, other = scene.relayed()
-    began_at = time.monotonic()
+    began_at = time.perf_counter()
     one.socket.sendall(bytes(100_000))
     assert len(other.read(100_000)) == 100_000
-    assert time.monotonic() - began_at > 0.29  # the first 20 kB are the burst, and the last 20 kB are paid later
+    assert time.perf_counter() - began_at > 0.29  # the first 20 kB are the burst, and the last 20 kB are paid later
 
 
 def test_a_relay_stops_reading_while_the_other_end_does(scene: Scene) -> None:

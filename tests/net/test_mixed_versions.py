@@ -84,9 +84,9 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
         return list(read_events(tmp_path / member / "events.jsonl", names=names))
 
     def wait_until(is_true: Callable[[], object]) -> None:
-        deadline = time.monotonic() + WITHIN_S
+        deadline = time.perf_counter() + WITHIN_S
         while not is_true():
-            assert time.monotonic() < deadline and all(member.poll() is None for member in members.values())
+            assert time.perf_counter() < deadline and all(member.poll() is None for member in members.values())
             time.sleep(0.2)
 
     def averaged_second_moments_with(member: str) -> set[str]:

@@ -57,9 +57,9 @@ def test_an_answer_that_comes_late_wakes_the_loop(
     a.dial(b.key, named("slow.example", b))
     a.poll(0)
     name_server.set()
-    began = time.monotonic()
+    began = time.perf_counter()
     a.poll(2 * BUSY_S)  # returns for the answer, not for the dial's deadline
-    assert time.monotonic() - began < BUSY_S
+    assert time.perf_counter() - began < BUSY_S
     poll_until(lambda: a.is_up(b.key), a, b)
 
 
@@ -108,6 +108,6 @@ def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading
 def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
     node = LoopbackNode()
     node.dial(b"k" * 32, f"slow.example:{closed_port()}")
-    began = time.monotonic()
+    began = time.perf_counter()
     node.close()
-    assert time.monotonic() - began < BUSY_S  # and the name is known after four times that
+    assert time.perf_counter() - began < BUSY_S  # and the name is known after four times that

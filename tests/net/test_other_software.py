@@ -19,6 +19,7 @@ import zmq
 from loopback import BUSY_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
 
 from gossip.net import tcp
+from gossip.platforms import IS_WINDOWS
 from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, LinkDown, LinkRefused
 
@@ -47,7 +48,7 @@ def service(greeting: bytes) -> Iterator[str]:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
-        server.shutdown(socket.SHUT_RDWR)
+        server.close() if IS_WINDOWS else server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
@@ -180,6 +181,7 @@ def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode
         poll_until(lambda: len(os.listdir("/proc/self/fd")) <= held, node)  # noqa: PTH208
 
 
+@pytest.mark.posix("TCP_INFO")
 def test_a_message_that_does_not_end_is_cut() -> None:
     """libzmq keeps the parts until the last one comes, however many there are."""
     with contextlib.ExitStack() as stack:
@@ -205,6 +207,7 @@ def test_a_message_that_does_not_end_is_cut() -> None:
 
 
 @pytest.mark.parametrize("dials", [True, False])
+@pytest.mark.posix("TCP_INFO")
 def test_either_end_of_a_link_cuts_such_a_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:

@@ -16,11 +16,12 @@ import pytest
 from fake_router import HOST, FakeRouter, udp_socket
 
 from gossip.errors import NetworkError
-from gossip.net.port_mapping import PortMapping, gateway, mapping
+from gossip.net.port_mapping import PortMapping, mapping
 from gossip.net.port_mapping.interface import MappingError
 from gossip.net.port_mapping.mapping import Timing
 from gossip.net.port_mapping.nat_pmp import NatPmpClient
 from gossip.net.port_mapping.pcp import PcpClient
+from gossip.platforms import network
 
 BUSY_S = 30.0
 QUICK = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=BUSY_S, close_s=BUSY_S)
@@ -69,9 +70,9 @@ def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
 
 
 def wait_until(is_done: Callable[[], object]) -> None:
-    deadline = time.monotonic() + BUSY_S
+    deadline = time.perf_counter() + BUSY_S
     while not is_done():
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         time.sleep(0.002)
 
 
@@ -133,7 +134,7 @@ def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Ho
 def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """One failed renewal is no loss: the router still forwards."""
     now_s, attempts = [0.0], []
-    monkeypatch.setattr(mapping, "time", type("Clock", (), {"monotonic": lambda: now_s[0]}))
+    monkeypatch.setattr(mapping, "time", type("Clock", (), {"perf_counter": lambda: now_s[0]}))
     home.speaks("PCP")
     home.open()
     home.router.refuses = True
@@ -249,7 +250,7 @@ def test_a_stalling_router_holds_up_neither_open_nor_close(home: Home) -> None:
 
 
 @each_protocol
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a POSIX system with a second loopback address")
 def test_answers_from_another_machine_are_ignored(home: Home, protocol: str) -> None:
     home.router.protocols = {protocol}
     with udp_socket("127.0.0.2") as home.router.answers_from, pytest.raises(NetworkError, match="does not answer"):
@@ -263,7 +264,7 @@ def test_an_answer_with_another_nonce_is_ignored(home: Home) -> None:
         home.open()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a POSIX system with a second loopback address")
 @pytest.mark.parametrize("field", ["location", "control_url"])
 def test_upnp_requests_go_to_no_other_machine(home: Home, field: str) -> None:
     home.router.protocols = {"UPnP"}
@@ -306,14 +307,14 @@ def test_the_default_route_with_the_lowest_metric_names_the_gateway() -> None:
 
     table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
     table += row("0.0.0.0", "10.8.0.1", 3, 0, "128.0.0.0") + row("0.0.0.0", "0.0.0.0", 1, 50, "0.0.0.0")
-    assert gateway.gateway_in_linux_table(table) == ""
+    assert network.gateway_in_linux_table(table) == ""
     table += row("0.0.0.0", "192.168.2.1", 3, 1000, "0.0.0.0") + row("0.0.0.0", "192.168.1.1", 3, 600, "0.0.0.0")
-    assert gateway.gateway_in_linux_table(table) == "192.168.1.1"
+    assert network.gateway_in_linux_table(table) == "192.168.1.1"
 
 
 def test_the_gateway_is_read_from_the_route_command_of_macos() -> None:
     output = "   route to: default\ndestination: default\n       mask: default\n    gateway: {}\n  interface: en0\n"
-    found = [gateway.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
+    found = [network.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
     assert found == ["192.168.1.1", ""]
 
 

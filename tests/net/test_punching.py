@@ -49,8 +49,8 @@ def punch(a: LoopbackNode, b: LoopbackNode, crossing: Crossing) -> None:
 
 
 def poll_for(seconds: float, *nodes: LoopbackNode) -> None:
-    end = time.monotonic() + seconds
-    poll_until(lambda: time.monotonic() > end, *nodes)
+    end = time.perf_counter() + seconds
+    poll_until(lambda: time.perf_counter() > end, *nodes)
 
 
 def is_idle(node: LoopbackNode) -> bool:

@@ -28,6 +28,7 @@ from gossip.net.security import (
     parse_reply,
     spec_hash,
 )
+from gossip.platforms.files import is_private
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
 from gossip.spec import without_owner
 
@@ -146,7 +147,7 @@ def test_a_key_file_is_made_once_and_private(tmp_path: Path) -> None:
     keys = load_or_create_keys(path)
     assert load_or_create_keys(path) == keys
     assert len(keys.public) == len(keys.secret) == 32
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert is_private(path)
     assert keys.secret.hex() not in repr(keys)
 
 
@@ -159,6 +160,7 @@ def test_a_broken_key_file_says_what_to_do(tmp_path: Path, content: str) -> None
         load_or_create_keys(path)
 
 
+@pytest.mark.posix("chmod")
 def test_a_key_file_others_can_read_is_not_used(tmp_path: Path) -> None:
     path = tmp_path / "key"
     load_or_create_keys(path)

@@ -11,6 +11,7 @@ from gossip.errors import NetworkError, RunIsFinishedError, SpecError
 from gossip.live.node_folder import Home, NodeOptions, find_home, first_swarm_file, keep_keys
 from gossip.net.security import KeyPair
 from gossip.net.shared_secret import SharedSecret, read_shared_secret
+from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import write_swarm_file
 from gossip.spec import load
@@ -24,7 +25,7 @@ def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: 
     """Each machine derives for itself whom to dial, and is let in there."""
     path = tmp_path / "secret"
     first, other = read_shared_secret(path, may_create=True), read_shared_secret(path, may_create=False)
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert is_private(path)
     ticket = other.ticket("GOSSIP-0.gossip:7700", now=time.time())
     assert ticket.seeds == ((ADDRESS, first.first_node.public),)
     assert ticket.swarm_id == first.swarm_id

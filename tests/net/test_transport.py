@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -12,6 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 import zmq
 from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
@@ -20,6 +20,7 @@ from gossip.net import dialing
 from gossip.net.attempts import Attempts, Detour
 from gossip.net.security import KeyPair
 from gossip.net.sockets import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.platforms.pipes import PipeReader
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
 
 
@@ -73,7 +74,7 @@ def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> 
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
     poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
-    b._outgoing.hang_up(a.key, time.monotonic(), 0)
+    b._outgoing.hang_up(a.key, time.perf_counter(), 0)
     b._links_up[a.key] -= 1
     poll_until(lambda: a._links_up[b.key] == 1, a, b)
     assert not a.all(LinkDown)
@@ -150,14 +151,14 @@ def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
             process.kill()
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
-def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: signal.Signals) -> None:
+@pytest.mark.parametrize("blow", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
+def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: str) -> None:
     """A dead process closes its sockets; a frozen one keeps them, and only its silence tells."""
     node = make_node()
     with peer_process() as (process, address, key):
         node.dial(key, address)
         poll_until(lambda: node.is_up(key), node)
-        process.send_signal(blow)
+        getattr(psutil.Process(process.pid), blow)()
         poll_until(lambda: node.all(LinkDown), node)
     assert node.all(LinkDown) == [LinkDown(key, "the connection was lost")]
 
@@ -167,12 +168,12 @@ def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> No
     with peer_process() as (process, address, key):
         node.dial(key, address)
         poll_until(lambda: node.is_up(key), node)
-        process.send_signal(signal.SIGSTOP)
+        psutil.Process(process.pid).suspend()
         queued = 0
-        stuck_since = time.monotonic()
-        while time.monotonic() < stuck_since + 0.2:  # full, and nothing moves any more
+        stuck_since = time.perf_counter()
+        while time.perf_counter() < stuck_since + 0.2:  # full, and nothing moves any more
             if node.send(key, [b"h", body], "exchange"):
-                queued, stuck_since = queued + 1, time.monotonic()
+                queued, stuck_since = queued + 1, time.perf_counter()
             assert queued < 3 * QUEUE_MESSAGES
     assert queued > QUEUE_MESSAGES / 2
 
@@ -222,9 +223,11 @@ def test_any_thread_can_wake_the_loop_and_a_closed_pipe_does_too(make_node: Make
     assert node.poll(10.0) == []
     reader, writer = os.pipe()
     ended: list[bytes] = []
-    node.watch(reader, lambda: ended.append(os.read(reader, 1)))
+    pipe = PipeReader(reader)
+    node.watch(pipe.fileno(), lambda: ended.append(pipe.read()))
     os.close(writer)
     node.poll(10.0)
+    pipe.close()
     os.close(reader)
     assert ended == [b""]
 
@@ -239,10 +242,10 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
     with swallowing_address() as silent:
         a.dial(b"k" * 32, silent)
         a.send(b.key, [b"h", bytes(BODY_BYTES_MAX)], "exchange")  # never read
-        began = time.monotonic()
+        began = time.perf_counter()
         a.close()
         b.close()
-        assert time.monotonic() - began < BUSY_S
+        assert time.perf_counter() - began < BUSY_S
     # The kernel lists a thread for a moment after it was joined. What an earlier test held may go meanwhile.
     poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
     a.close()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import resource
 import signal
 import subprocess
 import sys
@@ -18,6 +17,9 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
+
+if sys.platform != "win32":
+    import resource
 
 BYTES_MOST = 120_000  # of a damaged sample
 SECONDS = 4.0  # of CPU time, for one sample

@@ -7,6 +7,7 @@ gets the first run's answer. All bytes must then be equal, and the noise may hav
 from __future__ import annotations
 
 import math
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,7 @@ def on_the_wire(own: Own, first: Own | None, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv("XDG_STATE_HOME", f"{own.path}.state")
     monkeypatch.setenv("GOSSIP_CACHE", f"{own.path}.cache")
     Path(f"{own.path}.cache").mkdir()
-    Path(f"{own.path}.cache/backbones").symlink_to(Path("cache/backbones").resolve())
+    shutil.copytree("cache/backbones", f"{own.path}.cache/backbones")
     experiment = begin_with(first or own, ["blue"], "3 s")
     data = open_data(experiment, None, (), own if first else None)
     trainers = [

@@ -10,6 +10,7 @@ import pytest
 
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
+from gossip.platforms.files import is_private
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.head import head_from_sums
@@ -115,7 +116,7 @@ def test_one_photo_in_common_is_noticed() -> None:
 def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
     epsilon_after(write_photos(Path("p")))
     (file,) = ledger.ledger_folder().glob("*.release")
-    assert file.stat().st_mode & 0o077 == 0
+    assert is_private(file)
     file.write_bytes(file.read_bytes()[:100])
     with pytest.raises(DataError, match="budget is unknown"):
         epsilon_after(Path("p"))

@@ -12,11 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from gossip.process.child_guard import ChildGuard
+from gossip.platforms.child_guard import ChildGuard
 from tests.system.processes import wait_until
 
 # Holds a pipe as long as it or what it has started lives.
 HOLDING = "exec 3>{pipe}; echo ready >&3; sleep 600 & sleep 600; true"
+
+pytestmark = pytest.mark.posix("sh and FIFOs")
 
 
 def holding(pipe: Path) -> list[str]:
@@ -63,7 +65,7 @@ def test_a_closed_guard_ends_it_and_what_it_has_started(tmp_path: Path) -> None:
         assert process.communicate() == (None, b"")
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, 1])  # 1: SIGHUP
 def test_a_signal_to_the_guard_ends_it_all(tmp_path: Path, number: int) -> None:
     """systemd's, to every process of a unit."""
     words = holding(tmp_path / "pipe")
@@ -110,12 +112,12 @@ def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
     os.close(held)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV])
+@pytest.mark.parametrize("number", [9, signal.SIGTERM, signal.SIGSEGV])  # 9: SIGKILL
 def test_it_does_not_outlive_whoever_started_it(tmp_path: Path, number: int) -> None:
     """However that ended: nobody closes the guard but the kernel."""
     words = holding(tmp_path / "pipe")
     program = (
-        "import sys; from gossip.process.child_guard import ChildGuard as G; it = G(); it.start(sys.argv[1:]).wait()"
+        "import sys; from gossip.platforms.child_guard import ChildGuard as G; it = G(); it.start(sys.argv[1:]).wait()"
     )
     owner = subprocess.Popen([sys.executable, "-c", program, *words])
     with (tmp_path / "pipe").open() as held:

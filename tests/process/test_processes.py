@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ from gossip.process.processes import (
 
 def test_a_record_means_one_process_and_no_later_one() -> None:
     """Ids are given again, and after a reboot a process with the same id may even have begun at the same moment."""
-    process = start_in_background(["sleep", "600"])
+    process = start_in_background([sys.executable, "-c", "import time; time.sleep(600)"])
     record, mark = record_of(process.pid), mark_of(process.pid)
     earlier_version = {name: record[name] for name in ("pid", "born")}
     try:

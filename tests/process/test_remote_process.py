@@ -71,5 +71,7 @@ def test_a_lost_connection_is_reported_only_once_the_host_has_ended_the_command(
     """Else the queue would start the next job there, or the same one again, beside it."""
     assert GONE_S > SILENCE_S + GRACE_S
     code = "from gossip.process import remote_process as it; it.CONNECTED_S, it.GONE_S = 0, 0.3; import time; "
-    code += f"began = time.monotonic(); print(it.main(['sh', '-c', 'exit {LOST}']), time.monotonic() - began >= 0.3)"
+    code += (
+        f"began = time.perf_counter(); print(it.main(['sh', '-c', 'exit {LOST}']), time.perf_counter() - began >= 0.3)"
+    )
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(LOST), "True"]

@@ -98,7 +98,7 @@ def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
     bench.backup.on_checkpoint(bench.save(1), 0.0)
     with pipe.open() as held:
         assert held.readline() == "ready\n"
-        asked_at = time.monotonic() - HURRY_S
+        asked_at = time.perf_counter() - HURRY_S
         assert "it was not done within" in bench.backup.last(bench.save(2), lambda: asked_at)
         assert held.read() == ""
     assert bench.said.empty(), "whoever waited tells"
@@ -112,12 +112,12 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
 
     def asked_at() -> float | None:
         """Nobody asks at the first poll, somebody at the second: a while ago already."""
-        asked.append(time.monotonic() - HURRY_S)
+        asked.append(time.perf_counter() - HURRY_S)
         return asked[1] if len(asked) > 1 else None
 
-    began = time.monotonic()
+    began = time.perf_counter()
     assert "it was not done within" in bench.backup.last(bench.save(1), asked_at)
-    assert time.monotonic() - began < 30
+    assert time.perf_counter() - began < 30
 
 
 @pytest.mark.parametrize(
@@ -135,6 +135,7 @@ def test_a_command_that_fails_says_why(tmp_path: Path, target: str, why: str) ->
     assert why in bench.copied(2, EVERY_S)
 
 
+@pytest.mark.posix("ENOTDIR")
 def test_a_folder_that_cannot_be_written_says_why(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert "Not a directory" in Bench(tmp_path, str(tmp_path / "file" / "backup")).copied(1, 0.0)

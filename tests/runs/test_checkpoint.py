@@ -9,7 +9,6 @@ import itertools
 import json
 import os
 import random
-import resource
 import select
 import shutil
 import stat
@@ -375,6 +374,9 @@ class FailingFile(io.RawIOBase):
             self._disk.operate()
             self._file.flush()
 
+    def seek(self, offset: int) -> int:
+        return self._file.seek(offset)
+
     def fileno(self) -> int:
         return self._file.fileno()
 
@@ -408,6 +410,7 @@ def test_wherever_a_save_fails_the_last_good_one_stays(checkpoints: Checkpoints)
 @contextmanager
 def files_of_at_most(size: int) -> Iterator[None]:
     """The kernel's own refusal, which needs no root: EFBIG beyond this size. (Python ignores SIGXFSZ.)"""
+    resource = pytest.importorskip("resource", reason="needs POSIX")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     try:

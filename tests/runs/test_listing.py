@@ -125,6 +125,7 @@ def test_a_long_story_keeps_its_findings(tmp_path: Path) -> None:
     assert len(log.moments) < 2 * MOMENTS_MAX
 
 
+@pytest.mark.posix("gossip queue")
 def test_a_queued_training_is_one_run(tmp_path: Path) -> None:
     """The job has a folder for what it prints, beside that of the run."""
     runs = tmp_path / "runs"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import subprocess
 import sys
@@ -38,6 +37,7 @@ def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
 
 def test_it_works_where_files_cannot_be_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """NFS without a lock server: the node ran, but `gossip stop` said that none does."""
+    fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def flock(fd: int, operation: int) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))

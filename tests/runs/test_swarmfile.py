@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import stat
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from gossip.errors import SpecError
+from gossip.platforms.files import is_private
 from gossip.protocol.interface.messages import Command, SwarmKey
 from gossip.protocol.run_state.swarm_keys import EarlierKey, KeptKeys
 from gossip.runs.swarmfile import Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
@@ -32,7 +32,7 @@ def test_it_comes_back_and_is_its_owners_alone(tmp_path: Path) -> None:
     write_swarm_file(tmp_path, msgspec.structs.replace(FILE, incarnation=4))
     found = read_swarm_file(tmp_path)
     assert found == msgspec.structs.replace(FILE, incarnation=4)
-    assert stat.S_IMODE((tmp_path / "swarm.json").stat().st_mode) == 0o600
+    assert is_private(tmp_path / "swarm.json")
     assert [path.name for path in tmp_path.iterdir()] == ["swarm.json"]
 
 

@@ -278,6 +278,7 @@ def test_a_founders_nested_spec_is_refused_in_one_sentence() -> None:
     assert without_owner(nested) == nested
 
 
+@pytest.mark.posix("sparse files")
 def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
     """Such as a model that was given for its experiment. With a hole, it takes no room here."""
     with (tmp_path / "model.toml").open("wb") as file:

@@ -135,6 +135,7 @@ def test_plan_and_doctor_take_a_swarm_of_members_photos() -> None:
     assert "brings its own" in str(_data(spec.from_canonical(swarm.canonical())))
 
 
+@pytest.mark.posix("gossip deploy")
 def test_a_job_script_names_the_folder_of_the_features() -> None:
     script = CliRunner().invoke(cli, ["deploy", "script", "pbs", str(FILE)]).stdout
     assert f'"data_dir": "{Path(with_features(spec.load(FILE)).data.recipe).parent}"' in script

@@ -45,6 +45,7 @@ def test_the_date_is_shown_where_it_is_another() -> None:
     assert clock_text(NOW - 60, NOW) == "14:59:00" and clock_text(NOW - DAY_S, NOW) == "2026-03-03 15:00:00"
 
 
+@pytest.mark.posix("tzset")
 def test_yesterday_is_not_24_hours_ago_when_summer_time_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rollback to "23:30" would go to half past midnight."""
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,8 +18,10 @@ PACKAGE = ROOT / "gossip"
 FILES = sorted(path for path in PACKAGE.rglob("*.py") if "_datasets" not in path.parts)
 PROTOCOL = sorted((PACKAGE / "protocol").rglob("*.py"))
 
-# Every folder and top-level module, from the ground up, with what it may import of gossip besides itself and errors.
+# Every folder and top-level module, from the ground up, with what it may import of gossip besides itself and the
+# first two.
 MAY_IMPORT = {
+    "platforms": "",
     "errors": "",
     "history": "",
     "process": "",  # it runs on hosts where gossip is not installed yet
@@ -67,7 +70,8 @@ MAY_IMPORT = {
 # Third-party packages that a part may import. A part that is not named here may import any dependency.
 MAY_DEPEND_ON = {
     **dict.fromkeys(("errors", "history", "process", "protocol", "observe", "engine"), ()),
-    "util": ("psutil",),
+    "util": (),
+    "platforms": ("psutil",),
     "kernels": ("numpy", "numba", "llvmlite"),
     "mixing": ("numpy", "msgspec"),
 }
@@ -118,7 +122,7 @@ def test_every_part_imports_only_what_it_may() -> None:
     assert not [
         f"{name_of(path)} imports {module}"
         for path in FILES
-        for allowed in [(part_of(path), "errors", *MAY_IMPORT[part_of(path)].split())]
+        for allowed in [(part_of(path), "errors", "platforms", *MAY_IMPORT[part_of(path)].split())]
         for module in imports(path)
         if module.startswith("gossip.") and not any(f"{module}.".startswith(f"gossip.{name}.") for name in allowed)
     ]
@@ -213,7 +217,7 @@ def test_every_module_has_a_docstring() -> None:
 
 
 def test_cores_and_memory_are_read_in_one_place() -> None:
-    """util/limits.py knows what a container grants; the size of the machine says little about that."""
+    """platforms/limits.py knows what a container grants; the size of the machine says little about that."""
     assert not [
         f"{name_of(path)} calls {call}"
         for path in FILES
@@ -229,3 +233,39 @@ def test_the_light_parts_load_nothing_heavy() -> None:
     code = f"import sys, gossip, gossip.protocol.node, gossip.engine; print({heavy})"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert shown.stdout.strip() == "[]"
+
+
+# Code for Linux hosts and clusters, which only the commands that Windows refuses can reach.
+FOR_LINUX_HOSTS = (
+    "deploy/ssh/", "deploy/rented/", "deploy/queued_node.py", "deploy/systemd.py", "process/batch_systems.py",
+    "process/remote_process.py", "apps/queue/supervisor.py",
+)  # fmt: skip
+OF_ONE_SYSTEM = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty", "syslog", "msvcrt", "winreg", "_winapi"}
+# What is missing on Windows, or does something else there. time.monotonic ticks every 16 ms: use time.perf_counter.
+NOT_PORTABLE = re.compile(
+    r"os\.(open|kill\w*|fork\w*|exec\w+|wait\w*|[gs]et(e?[ug]id|pg\w+|sid|priority|loadavg|_blocking)|sched_\w+|nice"
+    r"|p(read|write)v?|sysconf|uname|f?chown|fchmod|statvfs|mkfifo|fdatasync|posix_\w+|O_(NONBLOCK|NOFOLLOW|DIRECTORY))"
+    r"|signal\.(SIG(?!INT|TERM|_)\w+|alarm|pause|setitimer|pthread_\w+)|select\.e?poll"
+    r"|socket\.(AF_UNIX|SO_REUSEPORT|TCP_INFO|MSG_DONTWAIT)|time\.(monotonic|thread_time|clock_\w+|tzset)"
+    r"|(pass_fds|start_new_session|process_group|preexec_fn)=|\w*\.(terminate|send_signal)"
+)
+
+
+def not_portable(nodes: list[ast.AST]) -> list[str]:
+    names = [f"{getattr(n.value, 'id', '')}.{n.attr}" for n in nodes if isinstance(n, ast.Attribute)]
+    names += [f"{n.module}.{a.name}" for n in nodes if isinstance(n, ast.ImportFrom) for a in n.names]
+    names += [f"{n.arg}=" for n in nodes if isinstance(n, ast.keyword)]
+    return list(filter(NOT_PORTABLE.fullmatch, names))
+
+
+def test_only_the_platform_layer_depends_on_the_system() -> None:
+    example = ast.parse("from os import getuid; Popen(a, pass_fds=b).terminate(); signal.SIGHUP, signal.SIGINT")
+    assert len(not_portable(list(ast.walk(example)))) == 4
+    outside = [path for path in FILES if part_of(path) != "platforms"]
+    assert not [f"{name_of(path)} imports {name}" for path in outside for name in packages_of(path) & OF_ONE_SYSTEM]
+    assert not [
+        f"{name_of(path)} uses {name}"
+        for path in outside
+        if not path.relative_to(PACKAGE).as_posix().startswith(FOR_LINUX_HOSTS)
+        for name in not_portable(nodes_of(path))
+    ]

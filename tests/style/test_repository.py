@@ -28,6 +28,7 @@ def tracked() -> list[Path]:
     return [path for path in paths if path.is_file() and path.stat().st_size < TEXT_BYTES_MAX]
 
 
+@pytest.mark.not_under_wine("has no git")
 def test_no_file_names_a_folder_of_one_machine() -> None:
     """Such a path works for one person once."""
     found = []
@@ -79,6 +80,7 @@ def test_every_key_is_described_with_its_default(section: str) -> None:
         assert not shown or msgspec.json.decode(shown) == defaults[key], key
 
 
+@pytest.mark.not_under_wine("has no git")
 def test_links_between_pages_lead_somewhere() -> None:
     """Files, and headings as GitHub names them."""
     for page in [path for path in tracked() if path.suffix == ".md"]:
@@ -98,7 +100,7 @@ def test_links_between_pages_lead_somewhere() -> None:
 
 def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     if shutil.which("make") is None:
-        pytest.skip("needs make")
+        pytest.skip("needs a POSIX system with make")
     shutil.copy(CHECKOUT / "Makefile", folder)
     for name in ("requirements.txt", "pyproject.toml", "setup.py"):
         (folder / name).touch()

@@ -13,10 +13,15 @@ from fork_server import ForkServer
 from paced import PACED
 from processes import ONE_THREAD, GossipProcess, Start, WriteSpec, spec_text
 
+from gossip.platforms import IS_WINDOWS
+
 
 @pytest.fixture(scope="session", autouse=True)
-def forks() -> Iterator[ForkServer]:
+def forks() -> Iterator[ForkServer | None]:
     """Also for tests that do not fork: the server compiles the kernels, so that no test waits for the compiler."""
+    if IS_WINDOWS:
+        yield None
+        return
     server = ForkServer(os.environ | ONE_THREAD)
     yield server
     server.close()

@@ -34,10 +34,10 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
     address, listener = ticket.seeds[0]
     assert address.startswith("127.0.0.1:"), f"{address}: expected a node that a test has started on loopback"
     address = f"{source}:0;{address}" if source else address
-    end, keys = time.monotonic() + seconds, KeyPair.new()
+    end, keys = time.perf_counter() + seconds, KeyPair.new()
     told = {"links": 0, "welcomes": 0, "bytes": 0}
     with zmq.Context() as context:
-        while time.monotonic() < end:
+        while time.perf_counter() < end:
             keys = KeyPair.new() if kind == "keys" else keys
             with opened(context, keys, address, listener) as link:
                 told["links"] += 1
@@ -49,7 +49,7 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
                 assert isinstance(welcome, Welcome), welcome
                 told["welcomes"] += 1
                 message = message_of(kind, welcome)
-                while message and link.poll(1_000, zmq.POLLOUT) and time.monotonic() < end:
+                while message and link.poll(1_000, zmq.POLLOUT) and time.perf_counter() < end:
                     with contextlib.suppress(zmq.Again):
                         link.send_multipart(message, zmq.NOBLOCK)
                         told["bytes"] += sum(map(len, message))

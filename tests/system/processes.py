@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any
 from PIL import Image, ImageDraw, ImageFont
 
 from gossip.observe import Event, parse_event
+from gossip.platforms import IS_WINDOWS
+from gossip.platforms.limits import load_average
+from gossip.platforms.processes import born_at, spawn, terminate
 
 if TYPE_CHECKING:
     from fork_server import Fork, ForkServer
@@ -59,25 +62,22 @@ def draw_digit(digit: str) -> Image.Image:
 
 def patient(seconds: float) -> float:
     """What `seconds` on a machine of our own come to on this one: twice the processes per core, twice the time."""
-    return seconds * max(1.0, 2 * os.getloadavg()[0] / (os.cpu_count() or 1))
+    return seconds * max(1.0, 4.0 if IS_WINDOWS else 2 * load_average() / (os.cpu_count() or 1))
 
 
 def wait_until(is_true: Callable[[], Any], within_s: float, what: str) -> Any:
     """What `is_true` returns, as soon as it is true. Fails by `what` after `within_s`."""
-    began = time.monotonic()
+    began = time.perf_counter()
     while not (found := is_true()):
         # Asked anew each time: a load that has just begun is in no average yet.
-        assert time.monotonic() < began + patient(within_s), f"not within {within_s:g} s: {what}"
+        assert time.perf_counter() < began + patient(within_s), f"not within {within_s:g} s: {what}"
         time.sleep(POLL_EVERY_S)
     return found
 
 
 def is_running(pid: int) -> bool:
     """Is there a process with this id that has not ended? A zombie has."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
+    return bool(born_at(pid))
 
 
 class EventTail:
@@ -127,8 +127,8 @@ class GossipProcess:
             if forks and forks.can_start(command, env):
                 self.process = forks.start(command, cwd, out, err, environment)
             else:
-                self.process = subprocess.Popen(
-                    command, cwd=cwd, stdin=subprocess.PIPE, stdout=out, stderr=err, env=environment, process_group=0
+                self.process = spawn(
+                    command, "group", cwd=cwd, stdin=subprocess.PIPE, stdout=out, stderr=err, env=environment
                 )
 
     # -- What it says --------------------------------------------------------------------------------
@@ -198,12 +198,12 @@ class GossipProcess:
 
     def json(self) -> dict[str, Any]:
         """The last line of what it has printed."""
-        return json.loads(self.out.read_text().splitlines()[-1])
+        return json.loads(self.out.read_text(encoding="utf-8").splitlines()[-1])
 
     def interrupt(self, number: int = signal.SIGINT) -> float:
-        """Send a signal to it alone, and return the moment."""
-        self.process.send_signal(number)
-        return time.monotonic()
+        """Send a signal to it alone, and return the moment. On Windows it is always SIGTERM."""
+        terminate(self.process) if IS_WINDOWS else self.process.send_signal(number)
+        return time.perf_counter()
 
     def close(self) -> None:
         if self.process.stdin is not None:

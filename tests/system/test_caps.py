@@ -22,9 +22,9 @@ def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_
         nodes = start_on(both, start_node, write_spec(**GREEDY), "--upload", "1 mbit/s")
         for node in nodes:
             node.wait_for("exchange_mixed", 60)
-        began, before = time.monotonic(), [machine.tcp_bytes()["sent"] for machine in both]
+        began, before = time.perf_counter(), [machine.tcp_bytes()["sent"] for machine in both]
         time.sleep(10)
-        after, seconds = [machine.tcp_bytes()["sent"] for machine in both], time.monotonic() - began
+        after, seconds = [machine.tcp_bytes()["sent"] for machine in both], time.perf_counter() - began
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from processes import Start, WriteSpec, is_running, wait_until
 
+from gossip.platforms.files import is_private
 from gossip.runs.pidfile import running_pid
 
 QUIET = ("--listen", "tcp://127.0.0.1:0")
@@ -31,7 +32,7 @@ def test_a_life_in_the_background(start: Start, write_spec: WriteSpec, tmp_path:
     assert begun["began"] == "training"
     assert running_pid(run) == pid != os.getpid()
     assert os.getsid(pid) == pid
-    assert (run / "node.log").stat().st_mode & 0o077 == 0, "it holds a ticket"
+    assert is_private(run / "node.log"), "it holds a ticket"
 
     joined = start("node", "--join", begun["ticket"], "--detach", *QUIET, "--run-dir", "runs/z", "--json").result(60)
     assert begun["ticket"].encode() not in Path(f"/proc/{joined['pid']}/cmdline").read_bytes()

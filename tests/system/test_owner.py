@@ -12,6 +12,7 @@ from processes import GossipProcess, Start, WriteSpec, wait_until
 
 import gossip
 from gossip.observe import read_events
+from gossip.platforms.files import is_private
 from gossip.protocol.run_state.swarm_keys import PROOF_S
 from gossip.runs.swarmfile import read_swarm_file
 
@@ -41,7 +42,7 @@ def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
     nodes = swarm_of(start_node, write_spec())
     first = nodes[0]
     keys = [node for node in nodes if (node.run / "owner.key").exists()]
-    assert keys == [first] and (first.run / "owner.key").stat().st_mode & 0o777 == 0o600
+    assert keys == [first] and is_private(first.run / "owner.key")
 
     def say(*words: str) -> dict[str, Any]:
         result = start(*words, "--run", first.run, "--json").result()

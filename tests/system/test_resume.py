@@ -7,7 +7,6 @@ import json
 import random
 import shutil
 import signal
-import stat
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from paced import PACED
 from processes import ENDLESS, GossipProcess, Start, WriteSpec, patient, wait_until
 
 from gossip.observe import Event
+from gossip.platforms.files import is_private
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import read_swarm_file
 
@@ -68,7 +68,7 @@ def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, w
     assert status["step"] >= restored["step"] and status["swarm_samples"] > 0
     assert wait_for_checkpoint(again) > restored["step"]
     for secret in ("node.key", "swarm.json", "owner.key"):
-        assert stat.S_IMODE((again.run / secret).stat().st_mode) == 0o600
+        assert is_private(again.run / secret)
     again.interrupt()
     again.wait()
 

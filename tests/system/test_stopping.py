@@ -19,6 +19,7 @@ import gossip
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 from gossip.observe import read_events
+from gossip.platforms import IS_WINDOWS
 
 # What a process must not wait for takes minutes in these tests. analysis/bench/failures.py measures how soon it ends.
 GONE_WITHIN_S = 10.0
@@ -68,7 +69,7 @@ def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: W
     first.wait_for("member_left")
     assert not first.all("member_dead")
     assert status_after(first, signal.SIGTERM) == 0
-    for node, name in ((first, "SIGTERM"), (second, "SIGINT")):
+    for node, name in ((first, "SIGTERM"), (second, "SIGTERM" if IS_WINDOWS else "SIGINT")):
         assert node.json()["why"] == f"stopped by {name}"
         check_saved(node.run)
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
-import pty
 import re
 import signal
 import struct
 import subprocess
-import termios
 from pathlib import Path
 
 import pytest
@@ -25,6 +22,9 @@ ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 def screen_of(words: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
     """All that a command wrote to a terminal of 80 columns, and its exit status. Ctrl-C once it wrote `until`."""
+    termios = pytest.importorskip("termios", reason="needs POSIX")
+    pty = pytest.importorskip("pty", reason="needs POSIX")
+    fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, COLUMNS, 0, 0))
     env = os.environ | ONE_THREAD | {"TERM": "xterm"}
@@ -87,6 +87,7 @@ def test_a_swarm_on_a_terminal_is_a_table_that_fits(write_spec: WriteSpec, tmp_p
 @pytest.mark.slow
 def test_a_closed_terminal_lets_its_node_leave_in_order(write_spec: WriteSpec, tmp_path: Path) -> None:
     """People close the window when they have seen enough: the others hear of it, and the model is saved."""
+    pty = pytest.importorskip("pty", reason="needs POSIX")
     spec, run = str(write_spec()), tmp_path / "run"
     pid, terminal = pty.fork()
     if pid == 0:

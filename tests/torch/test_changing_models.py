@@ -55,9 +55,9 @@ def unfreeze(swarm: Any, layer: int) -> None:
 
 
 def step_until(is_so: Callable[[], Any], *members: Any) -> None:
-    deadline = time.monotonic() + 60
+    deadline = time.perf_counter() + 60
     while not is_so():
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         for member in members:
             step(member)
 

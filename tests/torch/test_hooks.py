@@ -236,9 +236,9 @@ def test_an_interrupted_trainer_leaves_and_can_go_on(tmp_path: Path) -> None:
     trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback, StopButton()])
     with pytest.raises(KeyboardInterrupt):
         trainer.train()
-    deadline = time.monotonic() + 20
+    deadline = time.perf_counter() + 20
     while callback.swarm is not None:
-        assert time.monotonic() < deadline, "it has left the swarm"
+        assert time.perf_counter() < deadline, "it has left the swarm"
         time.sleep(0.05)
     trainer.train()
     assert callback.swarm is None and trainer.state.global_step >= 10

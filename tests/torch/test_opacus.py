@@ -72,9 +72,9 @@ class Loop:
 
 
 def wait_until(holds: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + HANGS_S
+    deadline = time.perf_counter() + HANGS_S
     while not holds():
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         time.sleep(0.02)
 
 

@@ -165,9 +165,9 @@ def test_members_with_non_iid_data_switch_it_on_until_they_leave(tmp_path: Path)
         return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
 
     with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
-        inputs, deadline = torch.randn(32, 8), time.monotonic() + 60.0
+        inputs, deadline = torch.randn(32, 8), time.perf_counter() + 60.0
         while type(models[0][1]) is nn.BatchNorm1d or not second.is_non_iid:
-            assert time.monotonic() < deadline
+            assert time.perf_counter() < deadline
             for label, swarm in enumerate((first, second)):
                 nn.functional.cross_entropy(swarm.model(inputs), (inputs[:, 0] > 0).long() ^ label).backward()
                 swarm.optimizer.step()
@@ -206,9 +206,9 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
     optimizer, inputs = torch.optim.AdamW(model.parameters(), lr=1e-4), torch.randn(32, 8)
     with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
-        deadline, has_met = time.monotonic() + 120.0, False
+        deadline, has_met = time.perf_counter() + 120.0, False
         while not has_met or swarm.members > 1:
-            assert time.monotonic() < deadline
+            assert time.perf_counter() < deadline
             has_met |= swarm.members > 1
             nn.functional.cross_entropy(model(inputs), (inputs[:, 0] < 0).long()).backward()
             optimizer.step()

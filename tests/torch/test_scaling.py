@@ -40,10 +40,10 @@ def test_the_factor_grows_with_a_second_member_and_is_applied_as_the_first_one_s
         member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
         member(tmp_path / "b", first.ticket) as second,
     ):
-        rates, deadline = rates_in_steps(second.optimizer), time.monotonic() + 60.0
+        rates, deadline = rates_in_steps(second.optimizer), time.perf_counter() + 60.0
         is_high = False
         while not is_high:
-            assert time.monotonic() < deadline, second.rate_scale
+            assert time.perf_counter() < deadline, second.rate_scale
             is_high = second.rate_scale > 1.5
             for swarm in (first, second):
                 swarm.model(torch.rand(2, 4)).sum().backward()

@@ -530,9 +530,9 @@ def test_a_ticket_outlives_whom_it_names(tmp_path: Path) -> None:
     early = first.ticket
     assert parse_ticket(early).expiry > time.time() + 300 * 24 * 3600
     second = join_with(models[1], optimizers[1], tmp_path / "b", early)
-    deadline = time.monotonic() + 20
+    deadline = time.perf_counter() + 20
     while len(parse_ticket(first.ticket).seeds) < 2 or second.members < 2:
-        assert time.monotonic() < deadline
+        assert time.perf_counter() < deadline
         optimizers[1].step()
         time.sleep(0.01)
     late = first.ticket

@@ -64,8 +64,8 @@ class Listener(event.Listener):
 from gossip.kernels.compiling import is_kept
 from gossip.training.warmup import warm_up
 from gossip.training import warmup
-helpers, start = [], warmup._helper
-warmup._helper = lambda: helpers.append(start()) or helpers[-1]
+helpers, start = [], warmup.start_helper
+warmup.start_helper = lambda: helpers.append(start()) or helpers[-1]
 assert not is_kept()
 with event.install_listener("numba:compile", Listener()):
     warm_up(lambda done, total, name: seen.append((done, total)))

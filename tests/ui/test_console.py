@@ -223,6 +223,7 @@ def test_a_note_needs_no_field(name: str) -> None:
     assert "None" not in line
 
 
+@pytest.mark.posix("pipes that do not block")
 def test_the_launcher_is_sent_what_it_can_read_and_not_every_exchange() -> None:
     reader, writer = os.pipe()
     with FollowedConsole(writer) as console:
@@ -236,6 +237,7 @@ def test_the_launcher_is_sent_what_it_can_read_and_not_every_exchange() -> None:
     assert lines[1]["loss"] is None
 
 
+@pytest.mark.posix("pipes that do not block")
 def test_a_launcher_that_does_not_read_holds_up_no_node() -> None:
     """Ctrl-Z of `gossip train`: statuses are dropped and counted; the ticket, findings, and how it ended, arrive."""
     reader, writer = os.pipe()

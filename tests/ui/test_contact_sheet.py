@@ -47,7 +47,7 @@ def test_names_of_any_script_can_be_told_apart(names: str) -> None:
 
 def test_an_installed_font_is_used() -> None:
     if not any(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")):
-        pytest.skip("needs the font DejaVu Sans")
+        pytest.skip("needs a POSIX system with the font DejaVu Sans")
     assert legible(["Küken", "кошка", "γάτα"]) == (["Küken", "кошка", "γάτα"], "")
     dejavu = Writer(16, [str(next(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")).parent)])
     assert not dejavu.can_write("\u094d"), "a mark of Devanagari, whose empty box has no width"

@@ -27,7 +27,9 @@ GOSSIP = [sys.executable, "-m", "gossip"]
 
 
 def run(words: list[str], cwd: Path, **env: str) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(words, cwd=cwd, env=os.environ | env, capture_output=True, timeout=60, check=False)
+    done = subprocess.run(words, cwd=cwd, env=os.environ | env, capture_output=True, timeout=60, check=False)
+    done.stdout, done.stderr = (text.replace(os.linesep.encode(), b"\n") for text in (done.stdout, done.stderr))
+    return done
 
 
 def test_a_program_may_catch_what_a_command_prints(tmp_path: Path) -> None:
@@ -58,6 +60,7 @@ def test_any_sign_goes_to_any_terminal(encoding: str, tmp_path: Path) -> None:
     assert spoken.stderr.decode() == "error - \\u2603\n"
 
 
+@pytest.mark.posix("locales")
 def test_a_locale_without_any_signs_is_one_of_them(tmp_path: Path) -> None:
     """As in cron, and in containers. Python makes UTF-8 of it, unless told not to."""
     plain = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0", "PYTHONIOENCODING": ""}

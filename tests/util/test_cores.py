@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from gossip.platforms.limits import Cores
 from gossip.util import limits
-from gossip.util.limits import Cores
 
 NAME = f"test-{os.getpid()}"  # other nodes may run on this machine
 needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="needs Linux's /proc")
@@ -23,7 +23,7 @@ needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="n
 @contextmanager
 def another_node(**environment: str) -> Iterator[subprocess.Popen[str]]:
     """A process that counts as a node until it is killed."""
-    code = "import sys; from gossip.util.limits import Cores\n"
+    code = "import sys; from gossip.platforms.limits import Cores\n"
     code += "with Cores('auto', sys.argv[1]): print('here', flush=True); sys.stdin.read()"
     words = [sys.executable, "-c", code, NAME]
     with subprocess.Popen(
@@ -84,6 +84,7 @@ def test_more_nodes_than_cores_have_one_each(monkeypatch: pytest.MonkeyPatch) ->
         assert mine.threads() == 1
 
 
+@pytest.mark.posix("process names")
 def test_without_proc_nodes_are_known_by_their_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on macOS, where each node would take all cores."""
     commands = (["/env/Python", "-m", "gossip", "node"], ["python3", "/env/gossip", "node", "--join", "-"])

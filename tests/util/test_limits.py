@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from gossip.util.limits import available_cores, available_memory
+from gossip.platforms.limits import available_cores, available_memory
 
 MOUNT_1 = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
 MOUNT_2 = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"

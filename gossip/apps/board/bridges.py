@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from gossip.apps.board.run_state import UNDER_WAY, curves_of
 from gossip.errors import GossipError, MissingExtraError, SpecError
 from gossip.history import POINTS_MAX, REAL_S, RunHistory
+from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 
@@ -124,7 +125,7 @@ def _to_tensorboard(run: Run, place: str) -> str:
             summary = Summary(value=[Summary.Value(tag=point.name, simple_value=point.value)])
             writer.add_event(Event(wall_time=point.ms / 1000, step=point.step, summary=summary))
         writer.close()
-    return f"tensorboard --logdir {folder.parent}"
+    return f"tensorboard --logdir {shell.quote(folder.parent)}"
 
 
 def _tensorboard_folder(place: Path, run: Run) -> Path:

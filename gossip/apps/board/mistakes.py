@@ -7,7 +7,6 @@ Only one runs at a time, on one core and with a low priority, so that a run besi
 from __future__ import annotations
 
 import base64
-import os
 import sys
 import threading
 import time
@@ -22,7 +21,8 @@ import numpy as np
 from gossip.errors import GossipError, SpecError, cause
 from gossip.history import accuracy_note
 from gossip.observe import strict_json
-from gossip.process.child_guard import ChildGuard
+from gossip.platforms.child_guard import ChildGuard
+from gossip.platforms.priority import lower_own_priority
 from gossip.runs import RunFolder
 
 SHOWN = 24  # mistakes
@@ -65,7 +65,7 @@ class Examiner:
         mark = str(newest), newest.stat().st_mtime_ns
         with self._lock:
             known = self._answers.get(run)
-            if known is None or (known.mark != mark and time.monotonic() > known.good_until):
+            if known is None or (known.mark != mark and time.perf_counter() > known.good_until):
                 is_idle = not self._waiting
                 self._waiting.setdefault(run, mark)  # a page asks every second until there is an answer
                 if is_idle:  # else the thread that works takes it next
@@ -77,9 +77,9 @@ class Examiner:
         while True:
             with self._lock:
                 run, mark = next(iter(self._waiting.items()))
-            began = time.monotonic()
+            began = time.perf_counter()
             told = self._ask(run)
-            ended = time.monotonic()
+            ended = time.perf_counter()
             with self._lock:
                 self._answers.pop(run, None)
                 self._answers[run] = _Answer(mark, told, ended + REST * (ended - began))
@@ -206,7 +206,7 @@ def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[s
 
 
 def _main(run: Path) -> None:
-    os.nice(10)  # with 19 it would take minutes beside a run on all cores
+    lower_own_priority()
     try:
         print(strict_json(examined(run)))
     except GossipError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-import os
 import threading
 from collections.abc import Iterator
 from operator import itemgetter
@@ -12,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from gossip.history import ENDS, Event, NodeHistory, RunHistory
+from gossip.platforms.limits import available_cores, available_memory, load_average
 from gossip.runs.forecast import forecast
 from gossip.runs.listing import has_like_shards
-from gossip.util.limits import available_cores, available_memory
 
 POINTS_MAX = 300  # of a curve: a screen has not many more pixels
 ALL_POINTS_MAX = 6_000  # of the curves of one figure: fifty nodes would take a browser seconds
@@ -86,7 +85,7 @@ def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict
 
 def _machine() -> dict[str, float]:
     """How busy this machine is; nodes may be on others."""
-    return {"load": round(os.getloadavg()[0], 1), "cores": available_cores(), "free": available_memory()}
+    return {"load": round(load_average(), 1), "cores": available_cores(), "free": available_memory()}
 
 
 def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:

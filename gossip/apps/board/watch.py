@@ -14,6 +14,7 @@ from typing import Any
 from gossip.apps.board import buttons
 from gossip.errors import GossipError, MissingExtraError, SpecError
 from gossip.history import Event, RunHistory
+from gossip.platforms.shell import install_extra
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing, marks
 from gossip.util.web import proxy_for
@@ -30,7 +31,7 @@ def by_apprise(urls: Sequence[str]) -> Tell:
     try:
         import apprise
     except ModuleNotFoundError as error:
-        raise MissingExtraError("messages need Apprise: pip install 'gossip-sgd[board]'") from error
+        raise MissingExtraError(f"messages need Apprise: {install_extra('board')}") from error
     senders = []
     for url in urls:
         kind, sender = url.partition("://")[0], apprise.Apprise()
@@ -71,7 +72,7 @@ class Watch:
     def _run(self) -> None:
         while not self._is_over.wait(POLL_EVERY_S):
             try:
-                self.poll(time.monotonic())
+                self.poll(time.perf_counter())
             except Exception as error:  # one run with strange files must not leave all others unwatched
                 print(f"the watch could not check all runs: {error}", flush=True)
 

@@ -85,11 +85,11 @@ class Directory:
             entries, now, known = self._store.entries, time.time(), self._snapshot
             if known is not None and 0 <= now - known.at < (known.hold_s if entries is not known.entries else OLD_S):
                 return known
-            began = time.monotonic()
+            began = time.perf_counter()
             text = open_list(entries, now)
             packed = gzip.compress(text, compresslevel=1)
             shown = page([kept.entry for kept in entries.values()], now)
-            hold_s = max(0.0, time.monotonic() - began - QUICK_S) / WORK_SHARE
+            hold_s = max(0.0, time.perf_counter() - began - QUICK_S) / WORK_SHARE
             self._snapshot = Snapshot(entries, now, hold_s, text, packed, shown)
             return self._snapshot
 
@@ -124,10 +124,10 @@ class Directory:
         self._text_of(name)
         if request.method == "POST":
             try:
-                self._contacts.add(name, read_contacts(await _body(request, "some members")), time.monotonic())
+                self._contacts.add(name, read_contacts(await _body(request, "some members")), time.perf_counter())
             except ValueError as error:
                 raise HTTPException(400, f"no list of members: {error}") from error
-        return _json(msgspec.json.encode(self._contacts.of(name, time.monotonic())))
+        return _json(msgspec.json.encode(self._contacts.of(name, time.perf_counter())))
 
     async def _configuration(self, request: Request) -> Response:
         return _json(configuration_of(self._text_of(request.path_params["id"])))

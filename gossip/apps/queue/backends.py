@@ -13,8 +13,8 @@ import subprocess
 import time
 
 from gossip.apps.queue.store import Job
+from gossip.platforms.child_guard import ChildGuard
 from gossip.process.batch_systems import SYSTEMS, ask
-from gossip.process.child_guard import ChildGuard
 from gossip.process.errors import MachineError
 from gossip.process.remote_process import GONE_S, GRACE_S, line_above, words_above, words_around
 
@@ -110,8 +110,8 @@ class Slurm(Here):
         if has_been_asked:
             _cancel(job, "--signal=KILL", "--state=RUNNING")
         _cancel(job)
-        deadline = time.monotonic() + SLURM_ENDS_WITHIN_S
-        while has_been_asked and _is_in_slurm(job) and time.monotonic() < deadline:
+        deadline = time.perf_counter() + SLURM_ENDS_WITHIN_S
+        while has_been_asked and _is_in_slurm(job) and time.perf_counter() < deadline:
             time.sleep(POLL_EVERY_S)
 
     def has_ended(self, job: Job, seconds: float) -> bool:

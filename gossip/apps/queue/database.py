@@ -7,17 +7,16 @@ keep processes apart (fcntl(2)). Where the file system has none, such as Lustre 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import sqlite3
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from gossip.util.locks import NO_LOCKS, Lock
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.locks import Lock, has_record_locks
 
 BUSY_S = 30.0  # that a process waits for another one's transaction
 TRY_EVERY_S = 0.01
@@ -39,8 +38,8 @@ class Database:
         # Only its owner may read it: commands and environments hold passwords. A file that is there is never opened
         # here: to close it would end the locks that other threads have through SQLite (sqlite.org/howtocorrupt.html).
         with contextlib.suppress(FileExistsError):
-            os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
-        self._path, self._has_locks = path, _has_locks(path.parent)
+            os.close(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+        self._path, self._has_locks = path, has_record_locks(path.parent)
         system = "" if self._has_locks else "?vfs=unix-none"
         place = f"file:{quote(os.fsencode(path))}{system}"
         self._db = sqlite3.connect(place, uri=True, timeout=BUSY_S, isolation_level=None)
@@ -83,23 +82,11 @@ class Database:
             lock.release()
 
     def _lock(self) -> Lock:
-        deadline = time.monotonic() + BUSY_S
+        deadline = time.perf_counter() + BUSY_S
         while True:
             try:
-                return Lock(os.open(self._path, os.O_RDWR))
+                return Lock(open_descriptor(self._path, os.O_RDWR))
             except BlockingIOError as error:
-                if time.monotonic() > deadline:
+                if time.perf_counter() > deadline:
                     raise sqlite3.OperationalError("database is locked") from error
                 time.sleep(TRY_EVERY_S)
-
-
-def _has_locks(folder: Path) -> bool:
-    """Whether the file system there has the locks that SQLite needs. Raises OSError."""
-    with tempfile.TemporaryFile(dir=folder) as file:
-        try:
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if error.errno not in NO_LOCKS:
-                raise
-            return False
-    return True

@@ -42,7 +42,7 @@ class Output:
         self._before, self._heading = 0.0, ""  # steps of earlier epochs; the line above
         self._told = 0  # events
         self._held: dict[str, Any] = {}  # the last one, where it was one too many
-        self._began = self._touched = time.monotonic()
+        self._began = self._touched = time.perf_counter()
 
     def __enter__(self) -> Output:
         return self
@@ -57,8 +57,8 @@ class Output:
         """Read what there is, and wait for more for so long at most. True once the command has closed its output."""
         assert process.stdout is not None
         fd = process.stdout.fileno()
-        if time.monotonic() > self._touched + TOUCH_EVERY_S:
-            self._touched = time.monotonic()
+        if time.perf_counter() > self._touched + TOUCH_EVERY_S:
+            self._touched = time.perf_counter()
             with contextlib.suppress(OSError):
                 os.utime(self._path)
         if not select.select([fd], [], [], patience_s)[0]:
@@ -109,7 +109,7 @@ class Output:
 
     def _tell(self, figures: dict[str, float]) -> None:
         self._held = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **figures}
-        if self._told < AT_ONCE + PER_S * (time.monotonic() - self._began):
+        if self._told < AT_ONCE + PER_S * (time.perf_counter() - self._began):
             self._told += 1
             self._write_held()
 

@@ -19,10 +19,11 @@ from pathlib import Path
 
 from gossip.apps.queue.backends import place_of
 from gossip.apps.queue.store import CLAIMED, CUT_OFF, DONE, INTERRUPTED, OVER, RUNNING, WAITING, Job, Store, queue_file
+from gossip.platforms.files import open_descriptor
+from gossip.platforms.limits import available_cores, granted_memory
+from gossip.platforms.locks import Lock, is_locked
 from gossip.process.logout import outliving
 from gossip.process.processes import is_alive, mark_of, start_in_background
-from gossip.util.limits import available_cores, granted_memory
-from gossip.util.locks import Lock, is_locked
 from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
@@ -72,7 +73,7 @@ class Scan:
     def still_holds(self, version: tuple[int, int]) -> bool:
         return (
             version == self.version
-            and time.monotonic() < self.until
+            and time.perf_counter() < self.until
             and all(is_alive(*process) for process in self.processes)
             and not any(_space(folder, "free") >= wanted for folder, wanted in self.disks.items())
         )
@@ -120,7 +121,7 @@ class Scheduler:
         found = {job.id: job for job in jobs}
         full = set()  # places where a job waits for room, which no later one takes from it
         for job in jobs:
-            if job.state != WAITING or time.monotonic() < self._starts_after or not self._is_due(job, found):
+            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_due(job, found):
                 continue
             place = place_of(job.place).name
             if place in full or not self._has_room(job, found):
@@ -132,7 +133,7 @@ class Scheduler:
 
     def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
         """Note until when there is nothing to do."""
-        scan, now = self._last_scan, time.monotonic()
+        scan, now = self._last_scan, time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
         scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
         if self._lost:
@@ -151,18 +152,18 @@ class Scheduler:
                 self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
         elif job.state == CLAIMED and not mark_of(self._claims.get(job.id, 0)):
             if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
-                self._starts_after = time.monotonic() + PAUSE_S
+                self._starts_after = time.perf_counter() + PAUSE_S
             self._store.release(job.id)
 
     def _has_ended(self, job: Job) -> bool:
         """Whether the command of a job that has lost its supervisor is over: elsewhere it may still save something."""
-        now = time.monotonic()
+        now = time.perf_counter()
         since, poll_at = self._lost.setdefault(job.id, (now, now))
         if now < poll_at:
             return False
         if since == now:
             place_of(job.place).make_sure_it_ended(job)
-        self._lost[job.id] = since, time.monotonic() + LOST_POLL_EVERY_S
+        self._lost[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
         if not place_of(job.place).has_ended(job, now - since):
             return False
         del self._lost[job.id]
@@ -276,7 +277,7 @@ def run_here(stays: bool = False) -> bool:
     with Store() as store:
         while True:
             try:
-                lock = Lock(os.open(_lock_file(), os.O_RDWR | os.O_CREAT, 0o600), wait=stays)
+                lock = Lock(open_descriptor(_lock_file(), os.O_RDWR | os.O_CREAT, 0o600), wait=stays)
             except BlockingIOError:
                 return False
             try:

@@ -20,6 +20,7 @@ from typing import Any
 
 from gossip.apps.queue.database import Database
 from gossip.errors import SpecError, cause
+from gossip.platforms.folders import user_state
 
 WAITING, CLAIMED, RUNNING = "waiting", "claimed", "running"
 DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE = "done", "failed", "interrupted", "cancelled", "impossible"
@@ -87,7 +88,7 @@ def queue_file() -> Path:
     """$GOSSIP_QUEUE, or queue.sqlite in the folder for the state of the user's programs."""
     if own := os.environ.get("GOSSIP_QUEUE"):
         return Path(own).absolute()
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip", "queue.sqlite")
+    return user_state() / "queue.sqlite"
 
 
 class Store:

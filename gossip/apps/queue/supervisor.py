@@ -35,8 +35,8 @@ from gossip.apps.queue.store import (
 )
 from gossip.errors import SpecError, cause
 from gossip.observe import strict_json, write_atomically
+from gossip.platforms.child_guard import NOT_FOUND, ChildGuard
 from gossip.process.batch_systems import without_lost_ones
-from gossip.process.child_guard import NOT_FOUND, ChildGuard
 from gossip.process.processes import mark_of
 
 POLL_EVERY_S = 1.0
@@ -123,10 +123,10 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
     """Read what the command prints until nothing of it runs any more. Returns why it was ended; "" where it was not."""
-    began, ends_at, why = time.monotonic(), math.inf, ""
+    began, ends_at, why = time.perf_counter(), math.inf, ""
     polled = began
     while not output.read(process, POLL_EVERY_S):
-        now = time.monotonic()
+        now = time.perf_counter()
         if now < polled + POLL_EVERY_S / 2:
             continue  # it prints much
         polled = now
@@ -142,9 +142,9 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
     process.wait()
     if not why and _is_group_alive(process.pid):
         guard.ask_to_end(process)
-        ends_at = time.monotonic() + LEFT_S
+        ends_at = time.perf_counter() + LEFT_S
     # A shell ends at once, while the program that it has started still saves something.
-    while time.monotonic() < ends_at and _is_group_alive(process.pid):
+    while time.perf_counter() < ends_at and _is_group_alive(process.pid):
         time.sleep(END_POLL_EVERY_S)
     guard.end_rest(process)
     return why

@@ -34,7 +34,10 @@ def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False)
         path = changes.get(f"{section}.{name}") or table.get(section, {}).get(name, "")
         is_path = name == "init" or path.endswith(".toml")  # else it is the name of a shipped recipe
         if path and is_path and not Path(path).is_absolute():
-            changes[f"{section}.{name}"] = os.path.relpath(base.path.parent / path, out.absolute().parent)
+            file = (base.path.parent / path).absolute()
+            if file.drive == out.absolute().drive:
+                file = Path(os.path.relpath(file, out.absolute().parent))
+            changes[f"{section}.{name}"] = file.as_posix()
     for key, value in changes.items():
         _set(table, key, value)
     # Experiments are read with tomllib. Should the two libraries ever disagree, the meaning wins over the comments.

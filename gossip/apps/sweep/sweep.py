@@ -13,7 +13,7 @@ from gossip.apps.sweep.folder import SweepFolder
 from gossip.apps.sweep.pool import Pool
 from gossip.apps.sweep.ranking import Progress, Row, progress_of, ranking
 from gossip.apps.sweep.trials import Trial
-from gossip.process.processes import on_signals
+from gossip.platforms.signals import on_signals
 
 POLL_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it to stop
 

@@ -119,11 +119,11 @@ def run_trial(
     on_evaluation: called after each evaluation. is_stopped: checked before every step; true stops the trial.
     is_balanced: whether accuracies are balanced ones, if the validation samples are skewed.
     """
-    began = time.monotonic()
+    began = time.perf_counter()
     evaluated = 0
 
     def outcome(end: str) -> Outcome:
-        return Outcome(end, trainer.samples, round(time.monotonic() - began, 3), trainer.broke_at)
+        return Outcome(end, trainer.samples, round(time.perf_counter() - began, 3), trainer.broke_at)
 
     while trainer.samples < samples:
         if is_stopped():

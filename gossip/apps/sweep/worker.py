@@ -21,6 +21,7 @@ from gossip.data.store import load_dataset
 from gossip.errors import GossipError
 from gossip.kernels.denormals import flush_denormals
 from gossip.observe import strict_json
+from gossip.platforms.pipes import take_standard_input
 
 
 def serve() -> None:
@@ -36,7 +37,8 @@ def serve() -> None:
 def _serve() -> None:
     lines: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
     stopped: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
-    threading.Thread(target=_read, args=(sys.stdin.buffer, lines, stopped), daemon=True).start()
+    orders = os.fdopen(take_standard_input(), "rb")
+    threading.Thread(target=_read, args=(orders, lines, stopped), daemon=True).start()
     flush_denormals()
     shared = lines.get()
     base = base_from_json(shared["base"])

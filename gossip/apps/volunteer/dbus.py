@@ -17,6 +17,9 @@ from jeepney.bus import get_bus
 from jeepney.io.blocking import DBusConnection, prep_socket
 from jeepney.wrappers import unwrap_msg
 
+from gossip.platforms import IS_WINDOWS
+from gossip.platforms.folders import user_runtime
+
 Call = Callable[..., Any]
 """(service, path, "interface.method", *strings) -> the reply's first value. Raises OSError if there is no reply."""
 
@@ -31,8 +34,7 @@ def system_bus() -> Bus:
 
 def session_bus() -> Bus:
     """The bus of the user's desktop."""
-    runtime = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
-    return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={runtime}/bus")
+    return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={user_runtime()}/bus")
 
 
 def get(call: Call, service: str, path: str, interface: str, name: str) -> Any:
@@ -50,7 +52,9 @@ class Bus:
         self._retry_at = 0.0
 
     def __call__(self, service: str, path: str, method: str, *strings: str) -> Any:
-        if time.monotonic() < self._retry_at:
+        if IS_WINDOWS:
+            raise OSError("Windows has no D-Bus")
+        if time.perf_counter() < self._retry_at:
             raise TimeoutError("D-Bus did not reply a moment ago")
         interface, _, member = method.rpartition(".")
         request = new_method_call(DBusAddress(path, service, interface), member, "s" * len(strings) or None, strings)
@@ -64,7 +68,7 @@ class Bus:
         except (TimeoutError, RuntimeError, ValueError, LookupError, struct.error) as error:
             # RuntimeError: an unsupported transport. The others: a malformed address or message, or a refused login.
             self.close()
-            self._retry_at = time.monotonic() + RETRY_AFTER_S
+            self._retry_at = time.perf_counter() + RETRY_AFTER_S
             raise OSError(f"no reply over D-Bus: {error!r}") from error
         except OSError:
             self.close()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 import sys
 import time
 from collections import deque
@@ -15,12 +13,13 @@ from typing import NamedTuple
 import psutil
 
 from gossip.apps.volunteer.power_and_network import FULL_REPORTS
-from gossip.apps.volunteer.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
 from gossip.apps.volunteer.runs import OpenRun
 from gossip.apps.volunteer.status import State
 from gossip.apps.volunteer.traffic import Meter, TrafficLog
 from gossip.history import COMPLETED, Event
 from gossip.net.join import ADVICE
+from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
+from gossip.platforms.processes import ask_to_stop
 from gossip.process.attached import AttachedProcesses, tell
 from gossip.process.processes import error_in, last_lines
 
@@ -59,7 +58,7 @@ class NodeProcess:
         self.samples = self.exchanges = self.members = 0
         self.is_training = False
         self.is_paused = False  # by the run's owner
-        self.began_at = time.monotonic()
+        self.began_at = time.perf_counter()
         self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our connection, in its latest reports
         self._patience_s = ALONE_S if is_patient else UNMET_S
         self.why_left = ""  # "" until it is asked to leave
@@ -90,17 +89,17 @@ class NodeProcess:
                 if event["members"] > 1:
                     self._patience_s = ALONE_S
                 if event["members"] > 1 or not self.members:
-                    self._peer_seen_at = time.monotonic()
+                    self._peer_seen_at = time.perf_counter()
                 self.samples, self.members = event["samples"], event["members"]
                 self.exchanges = event["exchanges"] + event["exchanges_answered"]
             case "finished":
                 self.result = event  # all is saved: Python's own end may take seconds where others need the processor
-                self._end_at = min(self._end_at, time.monotonic() + GOODBYE_S)
+                self._end_at = min(self._end_at, time.perf_counter() + GOODBYE_S)
 
     def poll(self) -> None:
         """Count its traffic, and kill it if it is late in leaving. Call this several times a second."""
         self._traffic_log.add(self._meter.poll(), date.today())
-        if self.why_left and time.monotonic() > self._end_at:
+        if self.why_left and time.perf_counter() > self._end_at:
             self._process.kill()
 
     def on_exit(self) -> None:
@@ -108,16 +107,16 @@ class NodeProcess:
 
     def throttle(self) -> float:
         """Keep it to its share of the cores. Returns in how many seconds that is due again."""
-        return self._throttle.poll(time.monotonic())
+        return self._throttle.poll(time.perf_counter())
 
     def leave(self, why: str) -> None:
         """Ask it to save and leave; where that takes too long it is killed. A second call does nothing."""
         if not self.why_left:
-            self.why_left, self._end_at = why, time.monotonic() + LEAVE_WITHIN_S
+            self.why_left, self._end_at = why, time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
-            with contextlib.suppress(ProcessLookupError, PermissionError):  # it has just ended; the latter on macOS
-                os.killpg(self.pid, signal.SIGTERM)  # and its compiler processes
+            with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
+                ask_to_stop(self.pid, with_group=True)  # and its compiler processes
 
     def per_s(self) -> float:
         """Its traffic in bytes per second."""
@@ -132,7 +131,7 @@ class NodeProcess:
     @property
     def is_alone(self) -> bool:
         """Whether it has had no peer for so long that the run must be over or lost."""
-        return self.members == 1 and time.monotonic() > self._peer_seen_at + self._patience_s
+        return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._patience_s
 
     @property
     def is_over(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from gossip.platforms.files import replace_file
 from gossip.runs.pidfile import running_pid
 
 NAME = "status.txt"
@@ -15,7 +16,7 @@ def write_notice(folder: Path, line: str) -> None:
     new = folder / f".{NAME}"
     with contextlib.suppress(OSError):  # a full disk does not stop a volunteer
         new.write_text(line, encoding="utf-8")
-        new.replace(folder / NAME)
+        replace_file(new, folder / NAME)
 
 
 def read_notice(folder: Path) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 
 from gossip.apps.volunteer.dbus import Call, get
+from gossip.platforms.desktop import is_marked_metered
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"
 METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
@@ -23,9 +24,9 @@ FULL_REPORTS = 5
 
 def on_battery(root: Path) -> bool | None:
     """Whether the machine runs on its battery. root: where sys is mounted."""
-    if sys.platform == "darwin":
+    if sys.platform != "linux":
         battery = psutil.sensors_battery()
-        return battery is not None and not battery.power_plugged
+        return battery is not None and battery.power_plugged is False
     folder = root / "sys/class/power_supply"
     if not folder.is_dir():
         return None
@@ -43,7 +44,7 @@ def is_metered(call: Call) -> bool | None:
     try:
         return METERED.get(get(call, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
     except OSError:
-        return None
+        return is_marked_metered()
 
 
 def is_full(queues_s: Sequence[float]) -> bool:

@@ -7,9 +7,6 @@ keyboard and mouse, but none of these sources is there on every machine.
 from __future__ import annotations
 
 import contextlib
-import re
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -17,13 +14,13 @@ from pathlib import Path
 from gossip.apps.volunteer.dbus import Call, get
 from gossip.apps.volunteer.wayland import IdleNotice
 from gossip.apps.volunteer.x11 import since_x_input
+from gossip.platforms.desktop import since_system_input
 
 IDLE_AFTER_S = 300.0  # without input: as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
 IN_USE = 0.0
 TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # in /dev; the last are those of macOS
-IOREG = ("/usr/sbin/ioreg", "-r", "-c", "IOHIDSystem", "-d", "1")
 
 
 class Terminals:
@@ -41,7 +38,7 @@ class Terminals:
 
     def since_input(self, now: float) -> float | None:
         """now: unix seconds."""
-        before, self._seen, at = self._seen, {}, time.monotonic()
+        before, self._seen, at = self._seen, {}, time.perf_counter()
         for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
                 read_at, known = terminal.stat().st_atime, before.get(terminal)
@@ -49,17 +46,6 @@ class Terminals:
                     known if known and known[0] == read_at else (read_at, max(0.0, now - read_at), at)
                 )
         return min((age_s + (at - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
-
-
-def since_mac_input() -> float | None:
-    """On macOS, whose I/O registry has it in nanoseconds."""
-    if sys.platform != "darwin":
-        return None
-    try:
-        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=1, check=False).stdout
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return min((int(ns) / 1e9 for ns in re.findall(rb'"HIDIdleTime" = (\d+)', listed)), default=None)
 
 
 def since_gnome_input(call: Call) -> float | None:
@@ -108,7 +94,7 @@ class Presence:
     def _since_desktop_input(self, now: float) -> float | None:
         """By the most exact source that answers: the hint comes last, since a desktop may forget to take it back."""
         sources: tuple[Callable[[], float | None], ...] = (
-            since_mac_input,
+            since_system_input,
             lambda: since_gnome_input(self._session),
             self._notice.since_input,
             self._since_x_input,

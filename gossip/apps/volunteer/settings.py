@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -13,13 +12,14 @@ from gossip.apps.volunteer.pause_policy import Limits
 from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
 from gossip.errors import SpecError
 from gossip.observe import strict_json, write_atomically
+from gossip.platforms.folders import user_state
 from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, typed_endpoint
 from gossip.spec.units import SHARE_EXPECTED, share_of
 
 
 def state_folder() -> Path:
     """Where volunteering keeps its runs, its counts and its settings."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip", "volunteer")
+    return user_state() / "volunteer"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,10 +21,11 @@ from gossip.apps.volunteer.status import State, VolunteerStatus
 from gossip.apps.volunteer.traffic import TrafficLog, Used
 from gossip.errors import GossipError
 from gossip.history import Event, parse_event
+from gossip.platforms.desktop import reload_time_zone
+from gossip.platforms.limits import available_cores, available_memory
+from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses
-from gossip.process.processes import on_signals
 from gossip.protocol.run_state.commands import BANNED
-from gossip.util.limits import available_cores, available_memory
 
 POLL_EVERY_S = 0.25  # a key press has to be seen, and the node be gone, within two seconds
 RETRY_S = 600.0  # before a saturated connection, or a directory without open runs, is tried again
@@ -103,7 +104,7 @@ class Supervisor:
     # -- Four times a second ---------------------------------------------------------------------------
 
     def _poll(self) -> None:
-        time.tzset()  # a laptop changes its time zone while we run
+        reload_time_zone()  # a laptop changes its time zone while we run
         now, node = datetime.now(), self.node
         pause = Pause("you stopped it", "you start it again") if self._is_ended else self._pause_reason(now)
         if node is not None:
@@ -123,15 +124,15 @@ class Supervisor:
             self._show("resting", pause)
 
     def _explain(self, node: NodeProcess) -> None:
-        if not (self._has_explained or node.members) and time.monotonic() > node.began_at + SLOW_S:
+        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
             self._has_explained = True
             hint = "; other programs come first unless you add --priority normal" * self._launch.has_lowest_priority
             self._console.say(f"still preparing: the first start downloads data and compiles{hint}")
 
     def _report(self, node: NodeProcess) -> None:
         """Tell the directory where our node is. On a thread: a slow answer must not hide a key press."""
-        if node.is_training and node.members > 1 and is_url(self._address) and time.monotonic() >= self._report_at:
-            self._report_at = time.monotonic() + REFRESH_S
+        if node.is_training and node.members > 1 and is_url(self._address) and time.perf_counter() >= self._report_at:
+            self._report_at = time.perf_counter() + REFRESH_S
             self._traffic_log.add(REPORT_BYTES, date.today())
             told = self._address, self._key, node.run, self._store.path_of(node.run)
             threading.Thread(target=report, args=told, name="report", daemon=True).start()
@@ -141,13 +142,13 @@ class Supervisor:
         return self._policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
 
     def _backoff(self) -> Pause | None:
-        left_s = self._wait_until - time.monotonic()
+        left_s = self._wait_until - time.perf_counter()
         if left_s <= 0:
             return None
         return Pause(self._wait_why, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
     def _wait(self, why: str, seconds: float = RETRY_S) -> None:
-        self._wait_why, self._wait_until = why, time.monotonic() + seconds
+        self._wait_why, self._wait_until = why, time.perf_counter() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the figures of the current node, or else of the previous one."""
@@ -205,7 +206,7 @@ class Supervisor:
         finally:  # a list of thousands has megabytes
             self._count_download(sum(received))
         self._has_read = True
-        now, over = time.monotonic(), {each.id for each in begun if each.is_over}
+        now, over = time.perf_counter(), {each.id for each in begun if each.is_over}
         known = [each for each in found if each.id not in over]
         ready = [each for each in known if self._failures.get(each.id, (0, 0.0))[1] <= now]
         free = available_memory(), shutil.disk_usage(self._store.path).free
@@ -238,7 +239,7 @@ class Supervisor:
         """One that is due for another try although no directory lists it: its members may well go on."""
         for run in begun:
             count, due_at = self._failures.get(run.id, (0, 0.0))
-            if not run.is_over and count < UNLISTED_TRIES and due_at <= time.monotonic():
+            if not run.is_over and count < UNLISTED_TRIES and due_at <= time.perf_counter():
                 return run
         return None
 
@@ -246,8 +247,8 @@ class Supervisor:
 
     def _read(self) -> None:
         """Handle the node's events until the next poll is due."""
-        until = time.monotonic() + POLL_EVERY_S
-        while (left_s := until - time.monotonic()) > 0:
+        until = time.perf_counter() + POLL_EVERY_S
+        while (left_s := until - time.perf_counter()) > 0:
             due_s = self.node.throttle() if self.node else left_s
             for _, line in self._processes.read(min(left_s, due_s)):
                 if line is None:
@@ -259,7 +260,7 @@ class Supervisor:
         assert self.node is not None
         self.node.on_event(event)
         if event["event"] == "prepared":
-            self._report_at = time.monotonic() + REPORT_AFTER_S
+            self._report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
             self._store.show_title(self.node.run)
             if not is_as_published(self.node.run, self._store.path_of(self.node.run)):
@@ -297,9 +298,9 @@ class Supervisor:
         why = node.why_left or node.exit_reason()
         if not is_directory(self._address) and not node.is_training and not self._store.has_joined(node.run):
             raise GossipError(why)
-        if time.monotonic() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
+        if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
             self._failures.pop(node.run.id, None)
         count = self._failures.get(node.run.id, (0, 0.0))[0] + 1
         wait_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** (count - 2)) if count > 1 else 0.0
-        self._failures[node.run.id] = count, time.monotonic() + wait_s
+        self._failures[node.run.id] = count, time.perf_counter() + wait_s
         self._console.say(f'"{node.run.title}": {why}')

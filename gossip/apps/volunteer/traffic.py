@@ -93,7 +93,7 @@ class TrafficLog:
             return
         self._days[str(today)] = self._days.get(str(today), Used()).and_also(used)
         self._unwritten += used.both
-        if time.monotonic() >= self._write_at or self._unwritten >= UNWRITTEN_MAX:
+        if time.perf_counter() >= self._write_at or self._unwritten >= UNWRITTEN_MAX:
             self.write()
 
     def of(self, period: Literal["month", "day"], today: date) -> Used:
@@ -107,7 +107,7 @@ class TrafficLog:
 
     def write(self) -> None:
         """A full disk does not stop a volunteer: counting continues in memory."""
-        self._write_at, self._unwritten = time.monotonic() + WRITE_EVERY_S, 0
+        self._write_at, self._unwritten = time.perf_counter() + WRITE_EVERY_S, 0
         self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
         with contextlib.suppress(OSError):
             write_atomically(self._path, strict_json(self._days).encode(), mode=0o600)
@@ -147,7 +147,7 @@ class Meter:
     def _count(self, total: Used, at: float) -> Used:
         new = Used(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
         self._counted = self._counted.and_also(new)
-        self._recent.append((at, time.monotonic(), new.both))
+        self._recent.append((at, time.perf_counter(), new.both))
         return new
 
     def per_s(self) -> float:

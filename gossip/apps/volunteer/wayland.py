@@ -12,6 +12,8 @@ import struct
 import time
 from pathlib import Path
 
+from gossip.platforms.network import unix_socket
+
 DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # ids of our objects; the first one is given
 NAMES = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
 ANSWER_WITHIN_S = 0.3  # a later answer is read at a later call
@@ -68,7 +70,7 @@ class IdleNotice:
         except (OSError, EOFError):
             self._close()
             return None
-        if not self._is_synced and time.monotonic() > self._connected_at + START_S:
+        if not self._is_synced and time.perf_counter() > self._connected_at + START_S:
             return None
         return self._after_s if self._is_idle else 0.0
 
@@ -78,7 +80,7 @@ class IdleNotice:
         self._refused &= set(displays)
         for display in displays:
             if display not in self._refused and self._open(display[0]):
-                self._display, self._connected_at = display, time.monotonic()
+                self._display, self._connected_at = display, time.perf_counter()
                 self._unread, self._is_idle, self._is_synced = b"", False, False
                 self._names: dict[
                     int, tuple[int, str]
@@ -89,7 +91,7 @@ class IdleNotice:
         return False
 
     def _open(self, path: Path) -> bool:
-        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket = unix_socket()
         self._socket.settimeout(ANSWER_WITHIN_S)
         try:
             self._socket.connect(str(path))

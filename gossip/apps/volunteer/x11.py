@@ -9,6 +9,8 @@ import socket
 import struct
 from pathlib import Path
 
+from gossip.platforms.network import unix_socket
+
 ANSWER_WITHIN_S = 0.3
 REPLY = 1
 COOKIE = b"MIT-MAGIC-COOKIE-1"
@@ -22,7 +24,7 @@ def since_x_input(folder: Path) -> float | None:
     own = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
     own_name = f"X{own[1]}" if own else ""
     for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != own_name, path.name)):
-        with contextlib.suppress(OSError, EOFError, struct.error), socket.socket(socket.AF_UNIX) as server:
+        with contextlib.suppress(OSError, EOFError, struct.error), unix_socket() as server:
             server.settimeout(ANSWER_WITHIN_S)
             server.connect(str(display))
             since_s = _ask(server, cookie_for(display.name[1:].encode(), _authority()))

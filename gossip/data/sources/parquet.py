@@ -21,6 +21,7 @@ from gossip.data.sources.numbers import as_text, from_columns
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.errors import DataError, MissingExtraError
+from gossip.platforms.shell import install_extra
 from gossip.util.text import normalised, parse_json
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # in a partition's folder, for rows whose cell is missing
@@ -83,7 +84,7 @@ def _clear_errors(path: Path) -> Iterator[None]:
     try:
         from pyarrow import ArrowException
     except ImportError as error:
-        raise MissingExtraError("Parquet files need pyarrow: pip install 'gossip-sgd[parquet]'") from error
+        raise MissingExtraError(f"Parquet files need pyarrow: {install_extra('parquet')}") from error
     try:
         yield
     except (ArrowException, OSError, ValueError, OverflowError) as error:

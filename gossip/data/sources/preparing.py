@@ -47,8 +47,8 @@ from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.picture_files import by_signature
 from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source
 from gossip.errors import DataError, cause
+from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
-from gossip.util.limits import available_cores
 from gossip.util.text import parse_json
 
 # Small enough to begin with soon, and so many that dozens of nodes can divide them; no larger than comes in seconds.
@@ -109,11 +109,11 @@ class Plan:
 
     def seconds(self) -> float:
         """How long it will take without a backbone, about, from a few items decoded now."""
-        began, numbers = time.monotonic(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
+        began, numbers = time.perf_counter(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
         for number in numbers:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both
                 self.source.reader.pixels(number, self.shape, self.options.fit)
-        return (time.monotonic() - began) / len(numbers) * self.samples / available_cores()
+        return (time.perf_counter() - began) / len(numbers) * self.samples / available_cores()
 
 
 def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> Plan:

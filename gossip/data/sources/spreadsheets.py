@@ -11,6 +11,7 @@ from typing import Any
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError
+from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
@@ -30,7 +31,7 @@ def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities, column: str = "")
         from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
     except ModuleNotFoundError as error:
         raise DataError(
-            f"{name}: spreadsheets need python-calamine: pip install 'gossip-sgd[excel]'; or save it as CSV"
+            f"{name}: spreadsheets need python-calamine: {install_extra('excel')}; or save it as CSV"
         ) from error
     size = _unpacked_bytes(data)
     if size > UNPACKED_MAX:

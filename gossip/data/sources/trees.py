@@ -28,6 +28,7 @@ from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CLOSED, why_hidd
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
+from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
 FILE_BYTES_MAX = 1 << 28  # of one file inside: the largest pictures of scanners and telescopes
@@ -127,23 +128,25 @@ def open_tree(path: Path) -> Tree:
     inner = {}
     for name in archives:
         try:
-            with tempfile.NamedTemporaryFile() as file:  # its tree keeps it open
-                file.write(tree.read(name))
-                file.flush()
-                inner[name] = _open_archive(Path(file.name))
+            file = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - its tree keeps it open
+            file.write(tree.read(name))
+            inner[name] = _open_archive(path / name, file)
         except (DataError, OSError) as error:
             raise DataError(f"{path}: {name} in it cannot be opened; unpack it first") from error
     return JoinedTree(tree, inner)
 
 
-def _open_archive(path: Path) -> Tree:
+def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
+    """file: its content, where `path` only names it."""
     try:
-        with path.open("rb") as file:
-            is_tar = file.read(262)[257:] == b"ustar"  # zipfile would take a tar file for the last zip file in it
-        if not is_tar and zipfile.is_zipfile(path):
-            return ZipTree(path)
-        if tarfile.is_tarfile(path):
-            return TarTree(path)
+        file = file or path.open("rb")
+        file.seek(257)
+        is_tar = file.read(5) == b"ustar"  # zipfile would take a tar file for the last zip file in it
+        if not is_tar and zipfile.is_zipfile(file):
+            return ZipTree(path, file)
+        file.seek(0)
+        if tarfile.is_tarfile(file):
+            return TarTree(path, file)
     except (tarfile.TarError, *DAMAGE) as error:
         raise DataError(f"{path}: a damaged archive ({cause(error)}); copy or download it again") from error
     raise DataError(
@@ -159,6 +162,7 @@ class FolderTree(Tree):
         """Raises DataError where there are more files than files_max."""
         super().__init__()
         self.paths: dict[str, Path] = {}
+        given, folder = folder, long_path(folder, always=True)
         self._root, self._hidden = folder, list[str]()
         seen, waiting = {*folder.resolve().parents}, deque([""])
         while waiting:
@@ -170,7 +174,7 @@ class FolderTree(Tree):
             try:
                 entries = sorted(os.scandir(folder / inside), key=lambda entry: entry.name)
             except OSError:
-                self.odd.add("folders that cannot be read", _composed(inside) or str(folder))
+                self.odd.add("folders that cannot be read", _composed(inside) or str(given))
                 continue
             self.folders.append(_composed(inside))
             for entry in entries:
@@ -182,8 +186,8 @@ class FolderTree(Tree):
                 elif is_folder:
                     waiting.insert(len(waiting) * entry.is_symlink(), path)
                 elif name := self._add(path, size):
-                    self.paths[name] = Path(entry.path)
-            _refuse_too_many(len(self.paths), folder, files_max)
+                    self.paths[name] = long_path(given / path)
+            _refuse_too_many(len(self.paths), given, files_max)
 
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + [
@@ -204,9 +208,9 @@ class FolderTree(Tree):
 class ZipTree(Tree):
     """A zip file of any origin: the names of Macs, Windows and old tools are understood."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, file: BinaryIO | None = None) -> None:
         super().__init__()
-        self._archive = zipfile.ZipFile(path)
+        self._archive = zipfile.ZipFile(file or path)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
         unknown = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
@@ -238,9 +242,9 @@ class ZipTree(Tree):
 class TarTree(Tree):
     """A tar file. A compressed one is unpacked into a nameless temporary file first, since it has no index."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
-        self._file = _uncompressed(path)
+        self._file = _uncompressed(path, file)
         self._begins: dict[str, int] = {}
         with tarfile.open(fileobj=self._file, mode="r:") as archive:
             for count, member in enumerate(archive):
@@ -258,7 +262,7 @@ class TarTree(Tree):
         begin, size = self._begins[name], min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
             raise _too_large(name)
-        content = os.pread(self._file.fileno(), size, begin)
+        content = read_at(self._file.fileno(), size, begin)
         if len(content) < size:
             raise DataError(f"{name}: cut off, because the tar file is incomplete")
         return content
@@ -353,15 +357,15 @@ def _refuse_too_many(count: int, path: Path, most: int = FILES_MAX) -> None:
         raise DataError(f"{path}: more than {most:,} files; give a folder that holds only the pictures")
 
 
-def _uncompressed(path: Path) -> BinaryIO:
+def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
     """A tar file opened for reading, unpacked where it is compressed. Raises DataError where it grows out of bounds."""
-    file = path.open("rb")
+    file.seek(0)
     magic = file.read(6)
     file.seek(0)
     opener = unpacker_of(magic)
     if opener is None:
         return file
-    most = RATIO_MAX * path.stat().st_size
+    most = RATIO_MAX * os.fstat(file.fileno()).st_size
     plain = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
     try:
         with file, opener(file) as packed:

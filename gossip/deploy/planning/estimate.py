@@ -8,7 +8,6 @@ much sooner they finish. Everything else is arithmetic, and is printed with its 
 from __future__ import annotations
 
 import math
-import os
 import time
 from typing import Any
 
@@ -25,6 +24,7 @@ from gossip.errors import SpecError
 from gossip.models.model import Model
 from gossip.net.ledger import message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
+from gossip.platforms.limits import available_cores, load_average, thread_time
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.rate_scale import ceiling
 from gossip.runs.checkpoint import KEPT
@@ -33,7 +33,6 @@ from gossip.spec.units import duration
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
-from gossip.util.limits import available_cores
 
 MEASURE_S = 5.0
 ROUND_TRIP_S = 0.04  # between two homes on one continent
@@ -97,7 +96,7 @@ def plan(
         "parameters": model.dim,
         "cores": available_cores(),
         "threads": threads,
-        "load": round(os.getloadavg()[0], 2),
+        "load": round(load_average(), 2),
         "measured": msgspec.to_builtins(found),
         "pace": {"every_steps": pace.every_steps, "blocks": pace.blocks, "why": pace.why, "slows_down": slows_down},
         "memory": memory | {"total": sum(memory.values()), "per_parameter": round((working + arrays) / model.dim, 1)},
@@ -150,14 +149,14 @@ def _measure(
     while time.perf_counter() < began + seconds or len(offers) <= WARM_UP_EXCHANGES:
         for trainer in trainers:
             trainer.progress = 0.2  # after the learning rate's warm-up, as for most of a run
-            at, cpu_at = time.perf_counter(), time.thread_time()
+            at, cpu_at = time.perf_counter(), thread_time()
             for _ in range(every):
                 trainer.step()
                 steps += 1
                 if time.perf_counter() > at + longest_s:  # slow steps must leave time for enough exchanges
                     break
             clocks["wall"] += time.perf_counter() - at
-            clocks["step"] += time.thread_time() - cpu_at
+            clocks["step"] += thread_time() - cpu_at
             if not trainer.replica.is_finite():
                 raise SpecError(
                     f"{experiment.name}: it diverged after {trainer.steps} steps; lower train.learning_rate"
@@ -186,22 +185,22 @@ def _exchange(
     own: Trainer, peer: Trainer, number: int, blocks: float, with_momentum: bool, bits: int, clocks: dict[str, float]
 ) -> tuple[int, int]:
     """One exchange, with both messages encoded and decoded. Returns their sizes on the wire (offer, answer)."""
-    began = at = time.thread_time()
+    began = at = thread_time()
     request = own.replica.offer(number, blocks, False, with_momentum, bits)
-    picked_s = time.thread_time() - at
+    picked_s = thread_time() - at
     assert request is not None, "x is finite and nothing is in flight"
     coder = own.replica.mixer.coder
     offer = coder.encode_offer(request).body
     asked = coder.decode_offer(offer)
-    at = time.thread_time()
+    at = thread_time()
     reply, _ = peer.replica.respond(asked)
-    mixed_s = time.thread_time() - at
+    mixed_s = thread_time() - at
     answer = coder.encode_answer(reply).body
     taken = coder.decode_answer(answer, own.replica.offered(number))
-    at = time.thread_time()
+    at = thread_time()
     own.replica.apply(number, taken)
-    clocks["trainer"] += picked_s + mixed_s + time.thread_time() - at
-    clocks["exchange"] += time.thread_time() - began
+    clocks["trainer"] += picked_s + mixed_s + thread_time() - at
+    clocks["exchange"] += thread_time() - began
     return message_bytes((HEADER, offer)), message_bytes((HEADER, answer))
 
 

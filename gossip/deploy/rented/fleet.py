@@ -194,10 +194,10 @@ class Fleet:
         Raises GossipError where something is left.
         """
         asked_at = dict[tuple[str, str], float]()
-        until, quiet_since = time.monotonic() + END_WITHIN_S, 0.0
+        until, quiet_since = time.perf_counter() + END_WITHIN_S, 0.0
         while self.deployment.rented_at:
             listed, errors = self._listed(self.deployment.rented_at)
-            now = time.monotonic()
+            now = time.perf_counter()
             due = [one for one in listed if now - asked_at.get((one.id, one.place), -ASK_AGAIN_S) >= ASK_AGAIN_S]
             asked_at |= {(one.id, one.place): now for one in due}
             if due:

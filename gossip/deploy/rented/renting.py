@@ -213,7 +213,7 @@ def _values(fleet: Fleet, host: Host, now: float) -> dict[str, str]:
 
 def _wait(fleet: Fleet, hosts: list[Host], board: HostTable, console: Console, failures: dict[str, HostError]) -> None:
     """Wait until the machines have an address and their first start is over. Adds to `failures` those that do not."""
-    until = time.monotonic() + BOOT_S
+    until = time.perf_counter() + BOOT_S
     waiting = [host.label for host in hosts]
     for host in hosts:
         board.news(host.target, "is starting")
@@ -222,7 +222,7 @@ def _wait(fleet: Fleet, hosts: list[Host], board: HostTable, console: Console, f
         for label in seen.answers:
             board.done(fleet.deployment.host(label).target, "is there")
         waiting = list(seen.failures)
-        if time.monotonic() > until:
+        if time.perf_counter() > until:
             for label, error in seen.failures.items():
                 failures[label] = HostError("not ready", f"did not start within {BOOT_S / 60:.0f} min: {error}")
                 board.failed(fleet.deployment.host(label).target, str(failures[label]))

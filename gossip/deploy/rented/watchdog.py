@@ -45,8 +45,8 @@ def say_goodbye(folder: str) -> None:
     for pid in nodes(folder):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    until = time.monotonic() + GOODBYE_S
-    while nodes(folder) and time.monotonic() < until:
+    until = time.perf_counter() + GOODBYE_S
+    while nodes(folder) and time.perf_counter() < until:
         time.sleep(0.2)
 
 
@@ -68,15 +68,15 @@ def is_taken_away(notice: dict) -> bool:
 
 def watch(settings: dict, power_off: Callable[[], object]) -> None:
     """Returns once the machine is told to end."""
-    busy_at = time.monotonic()
+    busy_at = time.perf_counter()
     while True:
         running = nodes(settings["folder"])
         if running:
-            busy_at = time.monotonic()
+            busy_at = time.perf_counter()
         is_over = time.time() > settings["ends_at"] - EARLY_S
         if running and (is_over or is_taken_away(settings["notice"])):
             say_goodbye(settings["folder"])
-        is_idle = 0 < settings["idle_s"] < time.monotonic() - busy_at
+        is_idle = 0 < settings["idle_s"] < time.perf_counter() - busy_at
         if settings["powers_off"] and (is_over or is_idle):
             power_off()
             return

@@ -23,9 +23,9 @@ from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.observe import write_atomically
+from gossip.platforms.locks import is_locked
 from gossip.runs import RunLock
 from gossip.spec import Experiment
-from gossip.util.locks import is_locked
 
 VERSION = 2
 NODES_MAX = 1_000
@@ -246,11 +246,11 @@ class StateFolder:
 
         patience_s: how long to wait for its end.
         """
-        until = time.monotonic() + patience_s
+        until = time.perf_counter() + patience_s
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             while (lock := _lock(self.path)) is None:
-                if time.monotonic() >= until:
+                if time.perf_counter() >= until:
                     raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
                 time.sleep(0.1)
         except OSError as error:

@@ -48,7 +48,7 @@ class Direction:
     ) -> None:
         self._source, self._sink, self._budget, self._counters = source, sink, budget, counters
         rate = limits.relay_bytes_per_s
-        self._allowance = Allowance(Rate(rate, rate * _BURST_S), time.monotonic())
+        self._allowance = Allowance(Rate(rate, rate * _BURST_S), time.perf_counter())
         self._is_sink_full = self._is_too_fast = False
         # A low cap gets short reads, so that the pause after one does not hold up the link's heartbeats.
         self.read_bytes = int(max(256, min(READ_BYTES, rate * _BURST_S)))

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import os
 import socket
-import sys
 import threading
 import time
 
 from gossip.errors import NetworkError
 from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
 from gossip.net.meeting.visitors import Tables, Visitor
+from gossip.platforms.limits import allow_open_files
+from gossip.platforms.network import socket_error_text
 
 _BACKLOG = 128
 # Open files besides admitted connections: asyncio accepts a backlog at a time, and closes the refused ones later.
@@ -62,29 +62,13 @@ class MeetingPoint:
         while not self._is_over.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._is_over.wait(), sweep_every_s)
-            tables.sweep(time.monotonic())
+            tables.sweep(time.perf_counter())
         self._loop.remove_reader(self._listener)
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})  # connections that are being accepted
         server.close()
         for visitor in list(tables.visitors):
             visitor.transport.abort()
         await asyncio.sleep(0)  # lets them close
-
-
-def allow_open_files(wanted: int) -> int:
-    """Raises this process's limit of open files towards `wanted`, as far as it may. Returns how many it may open."""
-    if sys.platform == "win32":
-        return 512  # what select() takes there
-    import resource
-
-    soft, hard = (wanted if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
-    if soft < min(wanted, hard):
-        with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum than it reports
-            resource.setrlimit(
-                resource.RLIMIT_NOFILE, (min(wanted, hard), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-            )
-            return min(wanted, hard)
-    return soft
 
 
 def _listen(host: str, port: int) -> socket.socket:
@@ -95,7 +79,7 @@ def _listen(host: str, port: int) -> socket.socket:
         listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=has_both)
     except (OSError, TypeError) as error:  # TypeError: what cannot be a name
         number = getattr(error, "errno", None) or 0
-        why = os.strerror(number) if number > 0 else "no such host"
+        why = socket_error_text(number) if number > 0 else "no such host"
         raise NetworkError(
             f"a meeting point cannot listen on port {port}{f' of {host}' if host else ''} ({why}); "
             f"choose another port{', or an address of this machine' if host else ''}"

@@ -54,7 +54,7 @@ class Tables:
         self._origins: dict[bytes, _Origin] = {}
         self._waiting: dict[bytes, Visitor] = {}
         self._by_token: dict[bytes, _Introduced] = {}
-        self._budget = DailyBudget(limits.relay_bytes_per_day, time.monotonic())
+        self._budget = DailyBudget(limits.relay_bytes_per_day, time.perf_counter())
 
     def admit(self, visitor: Visitor, now: float) -> bool:
         limits, address = self.limits, visitor.ip.packed[:8]
@@ -172,7 +172,7 @@ class Visitor(asyncio.BufferedProtocol):
     place: bytes
 
     def __init__(self, tables: Tables) -> None:
-        limits, now = tables.limits, time.monotonic()
+        limits, now = tables.limits, time.perf_counter()
         self.key = b""  # once it is proven
         self.expires_at = now + limits.greeting_s
         self.calls_made = Allowance(limits.calls_by_connection, now)
@@ -191,7 +191,7 @@ class Visitor(asyncio.BufferedProtocol):
         ip = ipaddress.ip_address(source[0].partition("%")[0])
         self.ip = getattr(ip, "ipv4_mapped", None) or ip
         self.place = frames.place_of(self.ip, source[1])
-        if not self._tables.admit(self, time.monotonic()):
+        if not self._tables.admit(self, time.perf_counter()):
             self.transport.abort()
         return None
 
@@ -202,7 +202,7 @@ class Visitor(asyncio.BufferedProtocol):
         return self._tables.buffer[: self.direction.read_bytes if self.direction else _CONTROL_READ_BYTES]
 
     def buffer_updated(self, size: int) -> None:
-        data, now, counters = bytes(self._tables.buffer[:size]), time.monotonic(), self._tables.counters
+        data, now, counters = bytes(self._tables.buffer[:size]), time.perf_counter(), self._tables.counters
         if self.direction:
             self.expires_at = now + self._tables.limits.idle_s
             self.direction.copy(data, now)
@@ -224,7 +224,7 @@ class Visitor(asyncio.BufferedProtocol):
 
     def start_copying(self, direction: Direction) -> None:
         self.direction = direction
-        direction.copy(cast(OpeningReader, self._reader).held, time.monotonic())
+        direction.copy(cast(OpeningReader, self._reader).held, time.perf_counter())
 
     def send(self, frame: frames.Frame) -> None:
         if self.transport.is_closing():

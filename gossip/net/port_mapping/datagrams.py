@@ -30,8 +30,8 @@ def answers(udp: socket.socket, send: Callable[[], object], timeout_s: float) ->
     """Each datagram that arrives within `timeout_s`, with its sender's host. Calls `send` at doubling intervals."""
     for attempt in range(_TRIES):
         send()
-        deadline = time.monotonic() + timeout_s * 2**attempt / (2**_TRIES - 1)
-        while (left_s := deadline - time.monotonic()) > 0:
+        deadline = time.perf_counter() + timeout_s * 2**attempt / (2**_TRIES - 1)
+        while (left_s := deadline - time.perf_counter()) > 0:
             udp.settimeout(left_s)
             try:
                 datagram, (host, _) = udp.recvfrom(_DATAGRAM_BYTES_MAX)

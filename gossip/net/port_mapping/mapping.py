@@ -108,19 +108,21 @@ class PortMapping:
             try:
                 lease = self._map()
             except Exception as error:  # `open` raises the first one, whatever it is
-                is_lost = isinstance(error, NoPublicAddressError | WrongRouterError) or time.monotonic() >= expires_at
+                is_lost = (
+                    isinstance(error, NoPublicAddressError | WrongRouterError) or time.perf_counter() >= expires_at
+                )
                 address = "" if is_lost else reported
                 with contextlib.suppress(InvalidStateError):
                     self._first.set_exception(error)
             else:
-                address, expires_at = lease.address, time.monotonic() + min(lease.lifetime_s, timing.lease_s)
+                address, expires_at = lease.address, time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
                 with contextlib.suppress(InvalidStateError):  # `open` has ended
                     self._first.set_result(address)
                     reported = address
             if address != reported and not self._closed.is_set():
                 reported = address
                 self._on_change(address)
-            wait_s = (expires_at - time.monotonic()) / 2 if address else 2 * wait_s
+            wait_s = (expires_at - time.perf_counter()) / 2 if address else 2 * wait_s
             wait_s = min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)
         if self._held:
             _remove(self._held[1])

@@ -22,6 +22,7 @@ from gossip.apps.volunteer.notice import write_notice
 from gossip.apps.volunteer.settings import state_folder
 from gossip.errors import GossipError, SpecError
 from gossip.history import WHOLE_BYTES, RunHistory
+from gossip.platforms.files import is_private
 from gossip.runs.listing import mark
 from gossip.runs.pidfile import PidFile
 
@@ -71,7 +72,7 @@ def test_only_the_key_opens_it(tmp_path: Path) -> None:
 
 def test_the_key_stays_the_same(tmp_path: Path) -> None:
     assert board_key(tmp_path) == board_key(tmp_path)
-    assert (tmp_path / ".board.key").stat().st_mode & 0o077 == 0
+    assert is_private(tmp_path / ".board.key")
 
 
 def test_runs_are_listed_with_their_state(page: TestClient, tmp_path: Path) -> None:
@@ -131,6 +132,7 @@ def test_links_are_between_the_living(page: TestClient, tmp_path: Path) -> None:
     assert page.get("/api/run", params={"id": "a"}).json()["nodes"][1]["links"] == []
 
 
+@pytest.mark.posix("symbolic links")
 def test_only_runs_of_the_folder_are_shown(page: TestClient, tmp_path: Path) -> None:
     write_run(tmp_path.parent, f"{tmp_path.name}-other", status())
     for name in (f"../{tmp_path.name}-other", "/etc", "", "no", "a\0b"):
@@ -163,7 +165,7 @@ def test_the_page_is_small_and_whole() -> None:
             "runs.js",
             "draw.js",
         ):
-            text = path.read_text().replace("http://www.w3.org/2000/svg", "")
+            text = path.read_text(encoding="utf-8").replace("http://www.w3.org/2000/svg", "")
             assert "http://" not in text and "https://" not in text, path
             assert "innerHTML" not in text, f"{path}: text of runs must stay text"
 
@@ -282,7 +284,7 @@ def test_the_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> 
 def test_a_message_that_fails_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apprise.Apprise.notify", lambda *_, **__: False)
     monkeypatch.setenv("https_proxy", "http://user:hunter2@proxy.invalid:3128")
-    with pytest.raises(GossipError, match=r"the proxy proxy.invalid:3128 \(from https_proxy\)"):
+    with pytest.raises(GossipError, match=r"(?i)the proxy proxy.invalid:3128 \(from https_proxy\)"):
         by_apprise(["jsons://chat.invalid"])("title", "text")
 
 

@@ -36,9 +36,9 @@ def run(tmp_path: Path) -> RunFolder:
 
 def wait_for_answer(examiner: Examiner, run: Path) -> dict[str, Any]:
     """What it says once it is done."""
-    until = time.monotonic() + PATIENCE_S
+    until = time.perf_counter() + PATIENCE_S
     while (found := examiner.poll(run, is_under_way=True))["is_working"]:
-        assert time.monotonic() < until
+        assert time.perf_counter() < until
         time.sleep(0.05)
     return found
 

@@ -177,7 +177,7 @@ def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.Mon
         for ask in (trainings, partial(send, entry=b"{}"), partial(contacts, run_id="1")):
             with pytest.raises(NetworkError) as error:
                 ask(address)
-            assert f"the proxy {urlsplit(proxy).netloc} (from {scheme}_proxy)" in str(error.value)
+            assert f"the proxy {urlsplit(proxy).netloc} (from {scheme}_proxy)" in str(error.value).lower()
             assert "hunter2" not in str(error.value)
 
 
@@ -188,7 +188,7 @@ def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.
     """urllib quotes an address that it cannot parse."""
     with running(answering(503)) as address:
         monkeypatch.setenv("http_proxy", proxy.format(urlsplit(address).netloc))
-        with pytest.raises(NetworkError, match="http_proxy") as error:
+        with pytest.raises(NetworkError, match=r"(?i)http_proxy") as error:
             trainings("http://directory.invalid")
     assert "hunter2" not in str(error.value)
 

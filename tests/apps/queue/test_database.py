@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import sqlite3
 import subprocess
@@ -64,6 +63,7 @@ def test_an_earlier_versions_file_is_whole(tmp_path: Path) -> None:
 
 def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lustre may be mounted so. Ours keep the processes of this machine apart."""
+    fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def refuse(*_: Any) -> None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))

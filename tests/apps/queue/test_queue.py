@@ -15,6 +15,7 @@ from gossip.apps.queue import scheduler
 from gossip.apps.queue.scheduler import Capacity, Scheduler
 from gossip.apps.queue.store import CANCELLED, CLAIMED, DONE, FAILED, IMPOSSIBLE, INTERRUPTED, RUNNING, WAITING, Store
 from gossip.errors import SpecError
+from gossip.platforms.files import is_private
 from gossip.process.processes import mark_of
 
 MACHINE = Capacity(cores=4, memory=8 << 30, gpus=2)
@@ -125,8 +126,8 @@ def test_what_was_cut_off_here_may_still_run_elsewhere(played: Played, monkeypat
     played.store.cancel(cancelled)
     assert played.states(job, cancelled) == [RUNNING, CANCELLED]
     assert played.store.job(job).tries == 1 and played.store.job(cancelled).pid
-    now = time.monotonic()
-    monkeypatch.setattr(time, "monotonic", lambda: now + 60)
+    now = time.perf_counter()
+    monkeypatch.setattr(time, "perf_counter", lambda: now + 60)
     assert played.states(job, cancelled) == [RUNNING, CANCELLED]
     assert played.store.job(job).tries == 2 and not played.store.job(cancelled).pid
 
@@ -179,7 +180,7 @@ def test_what_a_job_was_given_stays_secret(played: Played) -> None:
     job = played.add(environment={"TOKEN": "hidden"})
     assert "hidden" not in str(played.store.job(job).shown())
     assert played.store.environment(job) == {"TOKEN": "hidden"}
-    assert played.store.path.stat().st_mode & 0o077 == 0
+    assert is_private(played.store.path)
 
 
 def test_a_file_that_is_no_queue_is_named(tmp_path: Path) -> None:

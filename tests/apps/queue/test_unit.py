@@ -14,7 +14,7 @@ from gossip.cli import cli
 from gossip.deploy.systemd import QUEUE_UNIT, queue_unit_text
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 def test_systemd_understands_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / 'a folder, "50%" of it $HOME' / "queue.sqlite"))
     path = tmp_path / QUEUE_UNIT

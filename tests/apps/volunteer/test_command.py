@@ -9,7 +9,6 @@ import shutil
 import subprocess
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
@@ -19,6 +18,7 @@ from gossip.deploy.systemd import VOLUNTEER_UNIT
 from gossip.errors import GossipError
 from gossip.identity.person import NodeNumber, Person
 from gossip.net.tickets import mint
+from gossip.platforms.files import is_private
 from gossip.runs.folder import RunLock
 
 
@@ -89,6 +89,7 @@ def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
     lock.release()
 
 
+@pytest.mark.posix("systemd")
 def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
     """The ticket is a password: it is in no unit, and only its owner can read it."""
     home = Home(tmp_path)
@@ -102,7 +103,7 @@ def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
     (writable,) = re.findall("^ReadWritePaths=(.*)", unit.read_text(), re.MULTILINE)
     assert str(home.state) in writable and all(Path(path).is_dir() for path in writable.split())
     settings = home.state / "settings.json"
-    assert ticket in settings.read_text() and settings.stat().st_mode & 0o077 == 0
+    assert ticket in settings.read_text() and is_private(settings)
     assert home.type("--remove").exit_code == 0
     assert not unit.exists() and not link.is_symlink() and not settings.exists()
     assert "nothing was installed" in home.type("--remove").output
@@ -127,7 +128,7 @@ def test_a_folder_is_found_from_everywhere(tmp_path: Path, monkeypatch: pytest.M
     assert json.loads((home.state / "settings.json").read_text())["address"] == str(tmp_path / "public")
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     home = Home(tmp_path)
     home.type("https://host.example/", "--install")
@@ -151,6 +152,7 @@ def installed(home: Home, *words: str) -> tuple[list[str], str]:
     return (home.units / VOLUNTEER_UNIT).read_text().splitlines(), result.output
 
 
+@pytest.mark.posix("systemd")
 def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also from one that is made later. The sandbox lets it write only to the folders that the unit lists."""
     home = Home(tmp_path)
@@ -164,6 +166,7 @@ def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatc
     assert str(written.parent) in writable
 
 
+@pytest.mark.posix("systemd")
 def test_installed_it_has_the_priority_that_was_asked_for(tmp_path: Path) -> None:
     """An idle unit yields only to the other units of its own slice, so it must be beside app.slice."""
     lines, _ = installed(Home(tmp_path))
@@ -173,6 +176,7 @@ def test_installed_it_has_the_priority_that_was_asked_for(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("is_restricted", [False, True])
+@pytest.mark.posix("systemd")
 def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
     """As on Ubuntu 24.04. The user is told what that costs."""
     (sysctls / "kernel/apparmor_restrict_unprivileged_userns").write_text(f"{is_restricted:d}\n")
@@ -182,6 +186,7 @@ def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: 
     assert ("kernel.apparmor_restrict_unprivileged_userns=1" in output) == is_restricted
 
 
+@pytest.mark.posix("systemd")
 def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
     """Everybody can read a unit. But without the proxy, the service may reach no directory."""
     home = Home(tmp_path)
@@ -191,8 +196,9 @@ def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("words", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
+@pytest.mark.posix("systemd")
 def test_nothing_is_installed_on_macos(tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.deploy.systemd.sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr("gossip.platforms.NAME", "macOS")
     found = CliRunner().invoke(cli, [*words, "--install"], env=Home(tmp_path).environment).exception
     assert isinstance(found, GossipError) and "needs Linux with systemd, and this is macOS" in str(found)
     assert not list(tmp_path.iterdir())

@@ -27,7 +27,7 @@ def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a private bus."""
     monkeypatch.setattr("gossip.apps.volunteer.dbus.TIMEOUT_S", 20.0)  # for a busy machine
     if shutil.which("dbus-daemon") is None:
-        pytest.skip("needs dbus-daemon")
+        pytest.skip("needs a POSIX system with dbus-daemon")
     config = tmp_path / "bus.conf"
     config.write_text(
         f'<busconfig><type>session</type><listen>unix:path={tmp_path}/bus</listen><policy context="default">'
@@ -82,6 +82,7 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
+@pytest.mark.posix("Unix sockets")
 def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes) -> None:
     """The supervisor must go on watching for key presses. jeepney alone would wait forever after the login."""
     with socket.socket(socket.AF_UNIX) as server:

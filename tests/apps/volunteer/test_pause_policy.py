@@ -27,6 +27,7 @@ class Machine:
         return self.policy.pause_reason(now, per_s, is_running=is_running)
 
 
+@pytest.mark.posix("/dev and /sys")
 def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
     """With what to do about it; and then the volunteer trains."""
     machine = Machine(tmp_path, only_idle=True)
@@ -39,6 +40,7 @@ def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
     assert "--traffic" in machine.said[1]
 
 
+@pytest.mark.posix("/dev and /sys")
 def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
     """By the terminals, and by the desktop."""
     terminal(tmp_path, "pts/0", 400, NOW.timestamp())
@@ -52,6 +54,7 @@ def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
     assert Machine(tmp_path, session=bus(GetIdletime=10)).pause() is None  # --when always
 
 
+@pytest.mark.posix("/dev and /sys")
 def test_battery_and_phone(tmp_path: Path) -> None:
     supply(tmp_path, "BAT0", type="Battery", status="Discharging")
     assert Machine(tmp_path).pause() == Pause("this machine is on battery", "you plug it in")

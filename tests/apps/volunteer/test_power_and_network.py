@@ -13,6 +13,7 @@ from lent_machine import bus, nobody, supply
 from gossip.apps.volunteer.power_and_network import is_full, is_metered, on_battery
 
 
+@pytest.mark.posix("/sys")
 def test_a_laptop_on_its_battery(tmp_path: Path) -> None:
     """Plugged in or not; and a mouse whose own battery is in use says nothing."""
     assert on_battery(tmp_path) is None

@@ -29,6 +29,7 @@ from gossip.apps.volunteer.x11 import since_x_input
 NOW = 1_800_000_000.0
 
 
+@pytest.mark.posix("terminals in /dev")
 def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
     """One may work over ssh while the screen is dark."""
     assert Terminals(tmp_path).since_input(NOW) is None
@@ -40,22 +41,24 @@ def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("jump_s", [-3_600, 3_600])
+@pytest.mark.posix("terminals in /dev")
 def test_idle_time_does_not_follow_a_clock_that_is_set(
     tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     terminal(tmp_path, "pts/0", 10, NOW)
     presence = Presence(tmp_path, tmp_path, nobody, nobody)
     for passed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
-        monkeypatch.setattr("time.monotonic", lambda passed_s=passed_s: passed_s)
+        monkeypatch.setattr("time.perf_counter", lambda passed_s=passed_s: passed_s)
         assert presence.since_input(now) == 10 + passed_s
 
 
+@pytest.mark.posix("terminals in /dev")
 def test_a_mac_tells_of_its_terminals_and_its_keyboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal(tmp_path, "ttys003", 40, NOW)
     terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
     assert Presence(tmp_path, tmp_path, nobody, nobody).since_input(NOW) == 40
     monkeypatch.setattr("sys.platform", "darwin")
-    monkeypatch.setattr("gossip.apps.volunteer.presence.IOREG", ("echo", '  |   "HIDIdleTime" = 4500000000'))
+    monkeypatch.setattr("gossip.platforms.desktop.IOREG", ("echo", '  |   "HIDIdleTime" = 4500000000'))
     presence = Presence(tmp_path, tmp_path, nobody, nobody)
     assert presence.since_input(NOW) == 4.5 and presence.sees_desktop
 
@@ -80,6 +83,7 @@ def test_logind_is_believed_where_a_desktop_tells_it() -> None:
     assert since_idle_hint(nobody, NOW) is None
 
 
+@pytest.mark.posix("terminals in /dev")
 def test_the_latest_input_counts(tmp_path: Path) -> None:
     """A desktop that is idle for an hour, and somebody at a terminal; then the reverse."""
     terminal(tmp_path, "pts/0", 30, NOW)
@@ -98,7 +102,7 @@ def test_the_latest_input_counts(tmp_path: Path) -> None:
 def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The folder of a server that asks for a password."""
     if shutil.which("Xvfb") is None:
-        pytest.skip("needs Xvfb")
+        pytest.skip("needs a POSIX system with Xvfb")
     fields = (b"", b"", b"MIT-MAGIC-COOKIE-1", bytes(range(16)))
     authority = tmp_path / "authority"
     authority.write_bytes(b"\xff\xff" + b"".join(struct.pack(">H", len(each)) + each for each in fields))
@@ -121,6 +125,7 @@ def test_a_real_x_server_tells(x_display: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(("display", "expected"), [("", 1.0), (":2.0", 2.0), (":0", 1.0), ("host:2", 1.0)])
+@pytest.mark.posix("Unix sockets")
 def test_our_own_display_is_asked_first_and_a_refusal_is_not_the_end(
     tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +162,7 @@ def known(name: int, interface: bytes) -> bytes:
     return event(2, 0, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1))
 
 
+@pytest.mark.posix("Unix sockets")
 def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
     """Its side is played here, message by message: wl_display, wl_registry, ext-idle-notify-v1."""
     with socket.socket(socket.AF_UNIX) as server:
@@ -186,6 +192,7 @@ def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_notifier", [True, False])
+@pytest.mark.posix("Unix sockets")
 def test_a_compositor_that_answers_late(tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """At a login KWin's socket is there before KWin. Only one without the protocol is given up."""
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -14,7 +13,7 @@ from typing import cast
 import psutil
 import pytest
 
-from gossip.apps.volunteer.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
+from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
@@ -36,9 +35,9 @@ def test_other_sessions_come_first() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         set_lowest_priority(psutil.Process(process.pid))
         assert Path(f"/proc/{process.pid}/autogroup").read_text().split()[-2:] == ["nice", "19"]
-        deadline = time.monotonic() + 10
+        deadline = time.perf_counter() + 10
         while not Path(f"/proc/{process.pid}/autogroup").read_text().endswith("nice 0\n"):
-            assert time.monotonic() < deadline
+            assert time.perf_counter() < deadline
             give_time_to_leave(process.pid)  # without privileges, the kernel takes ten such changes a second
         process.communicate()
 
@@ -59,8 +58,11 @@ class Process:
 
     is_suspended = False
 
-    def send_signal(self, number: int) -> None:
-        self.is_suspended = number == signal.SIGSTOP
+    def suspend(self) -> None:
+        self.is_suspended = True
+
+    def resume(self) -> None:
+        self.is_suspended = False
 
 
 @pytest.mark.parametrize("cores", [0.1, 0.5, 1.5])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -64,15 +65,16 @@ class Scenario:
     ) -> None:
         """Each node says `events`, and runs `then`. By default until the volunteer pauses."""
         lines = "\n".join(json.dumps({"t": 1.0, "node": "node"} | event) for event in events)
-        launch = Launch(has_lowest_priority=has_lowest_priority, prefix=("sh", "-c", f'echo "$0"; {then}', lines))
-        traffic_log, began = TrafficLog(self.home / "traffic.json"), time.monotonic()
+        node = (sys.executable, "-I", "-S", "-uc", f"import sys; print(sys.argv[1]); {then}", lines)
+        launch = Launch(has_lowest_priority=has_lowest_priority, prefix=node)
+        traffic_log, began = TrafficLog(self.home / "traffic.json"), time.perf_counter()
         (self.home / "sys/class/power_supply").mkdir(parents=True, exist_ok=True)
         policy = PausePolicy(
             Limits(traffic=Cap(1e9, "day")), traffic_log, self.home, self.home, (nobody, nobody), self.say
         )
 
         def poll(supervisor: Supervisor) -> None:
-            assert time.monotonic() < began + patient(30.0), self.said
+            assert time.perf_counter() < began + patient(30.0), self.said
             if until(supervisor) if until else self.shown[-1].state == "resting":
                 supervisor.end()
 
@@ -90,21 +92,23 @@ def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
 def test_a_node_that_fails_after_joining_is_not_restarted_without_end(tmp_path: Path) -> None:
     """Each start costs a model's worth of traffic."""
     scenario = Scenario(tmp_path)
-    scenario.play(STATUS, then="exit 1")
+    scenario.play(STATUS, then="sys.exit(1)")
     assert len(scenario.said) == 2
 
 
 def test_options_that_the_volunteer_has_dropped_are_not_kept_by_its_node(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path)
     RunFolder(scenario.run).note(node={"meet": ["a.example:7701"], "open_port": True, "listen": "tcp://*:4567"})
-    scenario.play(then="exec cat", until=lambda supervisor: supervisor.node)
+    scenario.play(then="sys.stdin.read()", until=lambda supervisor: supervisor.node)
     assert RunFolder(scenario.run).notes()["node"] == {"meet": [], "open_port": None, "listen": "tcp://*:4567"}
 
 
 def test_the_volunteer_hears_of_the_router_and_of_meeting_points(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path)
     lost = {"event": "meeting_point_lost", "point": "a:1", "why": "no answer"}
-    scenario.play({"event": "notice", "line": "opened port"}, lost, then="exec cat", until=lambda _: scenario.said[1:])
+    scenario.play(
+        {"event": "notice", "line": "opened port"}, lost, then="sys.stdin.read()", until=lambda _: scenario.said[1:]
+    )
     assert scenario.said[:2] == ["opened port", "the meeting point a:1 cannot be reached: no answer"]
 
 
@@ -112,31 +116,34 @@ def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
     """Its members may well go on."""
     scenario = Scenario(tmp_path)
     scenario.public.rename(tmp_path / "gone")
-    scenario.play(STATUS, then="exit 1")
+    scenario.play(STATUS, then="sys.exit(1)")
     assert len(scenario.said) == 2
 
 
 def test_only_the_published_experiment_is_trained(tmp_path: Path) -> None:
     """Anybody can report an address at which another one is handed out."""
     scenario = Scenario(tmp_path, experiment_sha256="0" * 64)
-    scenario.play({"event": "started"}, then="exec cat", until=lambda supervisor: scenario.said)
+    scenario.play({"event": "started"}, then="sys.stdin.read()", until=lambda supervisor: scenario.said)
     assert scenario.said[0] == f'"Bears": {WRONG_EXPERIMENT}' and not (scenario.run / "run.json").exists()
 
 
 def test_a_paused_run_is_called_so(tmp_path: Path) -> None:
     """The status line must not say that it trains."""
     scenario = Scenario(tmp_path)
-    scenario.play(STATUS | {"phase": "paused"}, then="exec cat", until=lambda supervisor: scenario.shown[-1].members)
+    scenario.play(
+        STATUS | {"phase": "paused"}, then="sys.stdin.read()", until=lambda supervisor: scenario.shown[-1].members
+    )
     assert 'waiting: the owner has paused "Bears"' in [status.line() for status in scenario.shown]
 
 
 def test_it_pauses_on_a_connection_that_stays_saturated(tmp_path: Path) -> None:
     """By the node's regular reports, whether or not its pace changes."""
     scenario = Scenario(tmp_path)
-    scenario.play(*[STATUS | {"queue_s": 0.8}] * 5, then="exec cat")
+    scenario.play(*[STATUS | {"queue_s": 0.8}] * 5, then="sys.stdin.read()")
     assert scenario.shown[-1].why == "the connection is saturated"
 
 
+@pytest.mark.posix("nice")
 def test_its_node_comes_after_all_other_programs(tmp_path: Path) -> None:
     """The tests with real nodes cannot show that: beside other tests such a node gets no time at all."""
     policies = []
@@ -145,10 +152,11 @@ def test_its_node_comes_after_all_other_programs(tmp_path: Path) -> None:
         policies.append(os.sched_getscheduler(supervisor.node.pid))
         return True
 
-    Scenario(tmp_path).play(then="exec cat", until=note, has_lowest_priority=Launch().has_lowest_priority)
+    Scenario(tmp_path).play(then="sys.stdin.read()", until=note, has_lowest_priority=Launch().has_lowest_priority)
     assert policies[0] == os.SCHED_IDLE
 
 
+@pytest.mark.posix("process groups")
 def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +169,7 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
 
     monkeypatch.setattr(os, "killpg", as_on_macos)
     scenario = Scenario(tmp_path)
-    scenario.play(then="exec cat", until=lambda supervisor: True)
+    scenario.play(then="sys.stdin.read()", until=lambda supervisor: True)
     assert scenario.shown[-1].state == "leaving"
 
 
@@ -177,6 +185,7 @@ def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> li
     return scenario.shown
 
 
+@pytest.mark.posix("tzset")
 def test_a_wait_lasts_ten_minutes_whatever_the_local_time_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not cut short by a later local time, and its end is shown in the time zone that holds now."""
     (tmp_path / "empty").mkdir()

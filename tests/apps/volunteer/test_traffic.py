@@ -89,6 +89,6 @@ def test_a_clock_that_is_set_back_is_no_burst_of_traffic(tmp_path: Path, monkeyp
     """Ten times the rate would count as a reached cap, for the rest of the month."""
     meter = Meter(tmp_path / "run")
     for second, unix_s in enumerate((5_000, 5_001, 1_402)):
-        monkeypatch.setattr("time.monotonic", lambda second=second: float(second))
+        monkeypatch.setattr("time.perf_counter", lambda second=second: float(second))
         meter.on_event(status(unix_s, 0, 1_000 * second))
     assert meter.per_s() == 1_000

@@ -16,6 +16,7 @@ PACKAGE = HERE.parents[2]
 # Each uses only earlier ones. They share their names: no two may define the same.
 PARTS = [
     PACKAGE / "history.py",  # with which everybody reads events
+    *(PACKAGE / "platforms" / f"{name}.py" for name in ("locks", "processes")),
     *(PACKAGE / "process" / f"{name}.py" for name in ("errors", "processes", "logout", "batch_systems")),
     *(HERE / f"{name}.py" for name in ("replies", "files", "folders", "receiving", "installing", "nodes")),
     *(HERE / f"{name}.py" for name in ("job_script", "forwarder", "jobs", "fetching", "measuring", "main")),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import re
 import time
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from typing import IO
 from gossip.deploy.ssh.remote.files import modified_at, read_json, size_of
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
 from gossip.history import NodeHistory, RunHistory, accuracy_note
+from gossip.platforms.locks import lock_file
 from gossip.process.errors import MachineError
 from gossip.process.processes import error_in, last_lines, pid_in, wait_until
 
@@ -63,7 +63,7 @@ def _is_locked_by_us(file: IO[str]) -> bool:
     Some NFS servers have none (ENOLCK).
     """
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(file.fileno())
     except BlockingIOError:
         return False
     except OSError:

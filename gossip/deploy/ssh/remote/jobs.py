@@ -145,22 +145,22 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
         system = SYSTEMS[home.system]
         told: dict[tuple[str, str], int] = {}  # (id, start) -> its node's number; a job that began again is told again
         killed: dict[tuple[str, str], int] = {}
-        deadline = time.monotonic() + request["goodbye_s"]
+        deadline = time.perf_counter() + request["goodbye_s"]
         poll_at, pause_s = 0.0, POLL_FIRST_S
 
         def are_gone() -> bool:
             nonlocal poll_at, pause_s
-            if time.monotonic() < poll_at:
+            if time.perf_counter() < poll_at:
                 return False
             jobs = home.jobs()
-            poll_at, pause_s = time.monotonic() + pause_s, min(2 * pause_s, POLL_MAX_S)
+            poll_at, pause_s = time.perf_counter() + pause_s, min(2 * pause_s, POLL_MAX_S)
             waiting = [job for job in jobs.values() if job.is_waiting]
             running = {(job.id, job.began): job for job in jobs.values() if not job.is_waiting}
             tell(home.system, system.cancel, waiting)
             new = [job for key, job in running.items() if system.is_leave_repeated or key not in told]
             tell(home.system, system.leave, new)
             told.update({key: job.number for key, job in running.items()})
-            if time.monotonic() > deadline:
+            if time.perf_counter() > deadline:
                 tell(home.system, system.cancel, [job for key, job in running.items() if key not in killed])
                 killed.update({key: job.number for key, job in running.items()})
             return not jobs

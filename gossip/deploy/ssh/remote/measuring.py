@@ -100,8 +100,8 @@ def measure_listen(home: Home, request: dict) -> dict:
         token, size, seconds = request["token"].encode(), request["bytes"], request["seconds"]
         server = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
         server.start()
-        ends_at = time.monotonic() + LISTEN_MAX_S
-        while time.monotonic() < ends_at:
+        ends_at = time.perf_counter() + LISTEN_MAX_S
+        while time.perf_counter() < ends_at:
             say(port=listener.getsockname()[1], hosts=asked.stdout.split())
             readable, _, _ = select.select([sys.stdin], [], [], 0.5)
             if readable and not os.read(sys.stdin.fileno(), 4096):
@@ -260,8 +260,8 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    piece, left, ends_at = os.urandom(FLOW_BYTES), size, time.monotonic() + seconds + 2 * SILENCE_S
-    while (left_s := ends_at - time.monotonic()) > 0:
+    piece, left, ends_at = os.urandom(FLOW_BYTES), size, time.perf_counter() + seconds + 2 * SILENCE_S
+    while (left_s := ends_at - time.perf_counter()) > 0:
         readable, writable, _ = select.select([connection], [connection] if left else [], [], left_s)
         if readable:
             return connection.recv(8)
@@ -277,13 +277,13 @@ def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[fl
     """
     connection.settimeout(SILENCE_S)
     buffer, left = bytearray(4 * FLOW_BYTES), size
-    began, arrived = time.monotonic(), list[tuple[float, int]]()  # when, and how many bytes by then
+    began, arrived = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
     while left > 0 and (not arrived or arrived[-1][0] < arrived[0][0] + seconds):
         got = connection.recv_into(buffer)
         if not got:
             break
         left -= got
-        arrived.append((time.monotonic(), size - left))
+        arrived.append((time.perf_counter(), size - left))
     if not arrived:
         raise ConnectionResetError("it hung up")
     (first_at, _), (last_at, total) = arrived[0], arrived[-1]

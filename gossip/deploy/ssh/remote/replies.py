@@ -25,9 +25,9 @@ class Heartbeat:
     """Call it often during a long action: it sends a heartbeat every HEARTBEAT_S."""
 
     def __init__(self) -> None:
-        self._beat_at = time.monotonic() + HEARTBEAT_S
+        self._beat_at = time.perf_counter() + HEARTBEAT_S
 
     def __call__(self) -> None:
-        if time.monotonic() > self._beat_at:
-            self._beat_at = time.monotonic() + HEARTBEAT_S
+        if time.perf_counter() > self._beat_at:
+            self._beat_at = time.perf_counter() + HEARTBEAT_S
             say(alive=1)

@@ -9,16 +9,58 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Literal
 
+if sys.platform == "win32":
+    from gossip.platforms import windows
+else:
+    import resource
+
 ROOT = Path("/")
 PROCESS_NAME = "gossip-node"  # Linux keeps 15 characters of a name
 COUNT_EVERY_S = 5.0  # between two counts of the nodes
+COUNTED_MAX = 64  # nodes on one Windows machine
+YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"  # in C: offers the core to others
 _OWN_NAME = Path("/proc/self/comm")
 Group = tuple[Path, int]  # a group's folder, and the version of its files: 1 or 2
+
+
+def thread_time() -> float:
+    """CPU seconds of this thread. Windows counts them in units of 16 ms, too coarse for a step: there, elapsed time."""
+    return time.perf_counter() if sys.platform == "win32" else time.thread_time()
+
+
+def load_average() -> float:
+    """How many cores the whole machine keeps busy, or would. Windows keeps no average, so it is measured for 0.1 s."""
+    if sys.platform == "win32":
+        import psutil
+
+        return psutil.cpu_percent(0.1) / 100 * (os.cpu_count() or 1)
+    return os.getloadavg()[0]
+
+
+def open_files_limits() -> tuple[int, int]:
+    """How many files this process may open: (now, after raising its limit)."""
+    if sys.platform == "win32":
+        return 8192, 8192  # descriptors of the C library
+    soft, hard = (sys.maxsize if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+    return soft, hard
+
+
+def allow_open_files(wanted: int) -> int:
+    """Raises this process's limit of open files towards `wanted`, as far as it may. Returns how many it may open."""
+    if sys.platform == "win32":
+        return 512  # what select() takes there
+    soft, hard = open_files_limits()
+    if soft < (allowed := min(wanted, hard)):
+        with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum than it reports
+            resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+            return allowed
+    return soft
 
 
 def available_cores(root: Path = ROOT) -> int:
@@ -37,9 +79,11 @@ def available_memory(root: Path = ROOT) -> int:
 
 def granted_memory(root: Path = ROOT) -> int:
     """Bytes that all processes here may take together, whether they are free or not."""
+    import psutil
+
     names = {1: "memory.limit_in_bytes", 2: "memory.max"}
     limits = [" ".join(_words(folder / names[version])) for folder, version in _groups(root, "memory")]
-    whole = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    whole = psutil.virtual_memory().total
     return min([whole, *(int(limit) for limit in limits if limit.isdigit())])
 
 
@@ -50,26 +94,30 @@ class Cores:
     that all nodes can write to. It works for every user's nodes, with or without a login, as a systemd unit or a cron
     job, and a killed node no longer counts. If another program takes the name, nodes use fewer threads. Where /proc
     hides other processes (hidepid, a container), a node counts only those it can see. Without /proc, as on macOS, it
-    counts the user's `gossip node` commands.
+    counts the user's `gossip node` commands. On Windows each node holds a named event, and counts those.
     """
 
     def __init__(self, wanted: int | Literal["auto"], process_name: str = PROCESS_NAME) -> None:
         """wanted: a number of threads, or "auto" for an equal share. process_name: of all nodes that share cores."""
         self._wanted = wanted
         self._process_name = process_name
-        self._name_before = ""
+        self._counted = contextlib.ExitStack()
         self._threads = 1
         self._count_at = 0.0
 
     def __enter__(self) -> Cores:
-        with contextlib.suppress(OSError):
-            self._name_before = _OWN_NAME.read_text().rstrip("\n")
-            _OWN_NAME.write_text(self._process_name)
+        if sys.platform == "win32":
+            if event := next(filter(None, map(windows.create_event, _event_names(self._process_name))), None):
+                self._counted.callback(windows.close, event)
+        else:
+            with contextlib.suppress(OSError):
+                self._counted.callback(_OWN_NAME.write_text, _OWN_NAME.read_text().rstrip("\n"))
+                _OWN_NAME.write_text(self._process_name)
         return self
 
     def __exit__(self, *_: object) -> None:
         with contextlib.suppress(OSError):
-            _OWN_NAME.write_text(self._name_before)
+            self._counted.close()
 
     def most(self) -> int:
         """The most that `threads` will return."""
@@ -79,17 +127,23 @@ class Cores:
         """The threads to use now, at least 1. Nodes are counted anew every few seconds."""
         if self._wanted != "auto":
             return self._wanted
-        if time.monotonic() >= self._count_at:
-            self._count_at = time.monotonic() + COUNT_EVERY_S
+        if time.perf_counter() >= self._count_at:
+            self._count_at = time.perf_counter() + COUNT_EVERY_S
             self._threads = max(1, available_cores() // max(1, _count(self._process_name)))
         return self._threads
 
 
 def _count(name: str) -> int:
     """How many living processes have this name."""
+    if sys.platform == "win32":
+        return sum(map(windows.has_event, _event_names(name)))
     if not _OWN_NAME.exists():
         return 1 + _other_node_commands()
     return sum(_is_alive(path.parent) for path in Path("/proc").glob("[0-9]*/comm") if _text(path) == f"{name}\n")
+
+
+def _event_names(name: str) -> list[str]:
+    return [f"Global\\{name}-{number}" for number in range(COUNTED_MAX)]
 
 
 def _other_node_commands() -> int:

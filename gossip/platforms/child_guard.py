@@ -6,7 +6,7 @@ ends in any way, the kernel closes the pipe. The guard then kills its process gr
 command's own child processes.
 
 So no process id has to be recorded, and there is no moment at which the command runs unguarded. A process that leaves
-the group (setsid) is not killed.
+the group (setsid) is not killed. On Windows a job object takes the place of the group.
 """
 
 from __future__ import annotations
@@ -45,27 +45,33 @@ class ChildGuard:
         128 + N where signal N ended it. It ends once the command has ended and no process holds the command's standard
         error any more. After `close` it ends at once.
         """
-        return subprocess.Popen(
-            # Starts in 10 ms: no site packages, no gossip modules.
-            [sys.executable, "-I", "-S", __file__, *([THROUGH] if keeps_output else []), *words],
+        from gossip.platforms.processes import spawn
+
+        # On POSIX it starts in 10 ms: no site packages, no gossip modules.
+        guard = ["-P", "-m", __name__] if sys.platform == "win32" else ["-I", "-S", __file__]
+        return spawn(
+            [sys.executable, *guard, *([THROUGH] if keeps_output else []), *words],
+            "group",
             stdin=self._reader,
             stdout=subprocess.PIPE if keeps_output else subprocess.DEVNULL,
             stderr=subprocess.STDOUT if keeps_output else subprocess.PIPE,
-            process_group=0,
             **options,
         )
 
     @staticmethod
     def ask_to_end(process: subprocess.Popen[bytes]) -> None:
         """Send SIGTERM to a command with `keeps_output`, and to its child processes: they may still save something."""
+        from gossip.platforms.processes import ask_to_stop
+
         with contextlib.suppress(OSError):
-            os.killpg(process.pid, signal.SIGTERM)
+            ask_to_stop(process.pid, with_group=True)
 
     @staticmethod
     def end_rest(process: subprocess.Popen[bytes]) -> None:
         """Kill what a command has left running. Called at once after it has ended: its group keeps the number."""
-        with contextlib.suppress(OSError):
-            os.killpg(process.pid, signal.SIGKILL)
+        if sys.platform != "win32":
+            with contextlib.suppress(OSError):
+                os.killpg(process.pid, signal.SIGKILL)
 
     def close(self) -> None:
         """Kill the command and its child processes. Any thread may call this, at any time and repeatedly."""
@@ -87,6 +93,7 @@ def _signals_as_bytes() -> int:
 
     A handler would not do: it waits for the main thread to wake, and a signal may reach another thread.
     """
+    assert sys.platform != "win32"
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     signal.set_wakeup_fd(writer)
@@ -97,6 +104,7 @@ def _signals_as_bytes() -> int:
 
 def _end_group_in_time(signals: int, is_through: bool) -> None:
     """When the pipe closes, or at a signal: the command must not outlive its guard either."""
+    assert sys.platform != "win32"
     while 0 not in select.select([0, signals], [], [])[0]:
         # With `is_through` the whole group has got SIGTERM: the command may end in its own way.
         if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:
@@ -104,11 +112,22 @@ def _end_group_in_time(signals: int, is_through: bool) -> None:
     os.killpg(0, signal.SIGKILL)
 
 
+def _exit_at_end_of(pipe: int) -> None:
+    os.read(pipe, 1)
+    os._exit(KILLED + signal.SIGTERM)
+
+
 def _guard(words: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
     is_through = words[0] == THROUGH
     # Before the command, so that it is always guarded.
-    threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
+    if sys.platform == "win32":
+        from gossip.platforms import pipes, windows
+
+        windows.end_descendants_with_us()
+        threading.Thread(target=_exit_at_end_of, args=(pipes.take_standard_input(),), daemon=True).start()
+    else:
+        threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
     try:
         process = subprocess.Popen(
             words[is_through:], stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE

@@ -3,15 +3,23 @@
 Some shared and network file systems have no locks (flock(2), fcntl(2): ENOLCK from NFS without a lock server). On Linux
 an abstract socket (unix(7)) takes the place of the lock there, named after the file's device and inode. It keeps apart
 the processes of this machine, but not those of another one that has the same file system mounted.
+
+The filelock package would not do: it has no such fallback, and cannot lock a file that others read, such as node.pid.
 """
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import socket
 import sys
+import tempfile
+from pathlib import Path
+
+if sys.platform == "win32":
+    from gossip.platforms import windows
+else:
+    import fcntl
 
 NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
@@ -26,23 +34,25 @@ class Lock:
         process holds for a moment.
         """
         self._fd = fd
-        self._name = _socket()
+        self._name: socket.socket | None = None
         try:
-            if not _flock(fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
+            if not lock_file(fd, wait=wait) and sys.platform == "linux":
+                self._name = _socket()
                 _bind_name(self._name, fd)
         except OSError:
             self.release()
             raise
 
     def release(self) -> None:
-        self._name.close()
+        if self._name is not None:
+            self._name.close()
         os.close(self._fd)
 
 
 def is_locked(fd: int) -> bool:
     """Does another process hold the lock? fd: open for reading, and closed by the caller. Raises OSError."""
     try:
-        if _flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB):
+        if lock_file(fd, is_shared=True) or sys.platform != "linux":
             return False
     except BlockingIOError:
         return True
@@ -50,10 +60,20 @@ def is_locked(fd: int) -> bool:
         return client.connect_ex(_name_of(fd)) == 0  # else ECONNREFUSED: no process has bound that name
 
 
-def _flock(fd: int, operation: int) -> bool:
-    """False where the file system has no locks. Raises OSError."""
+def open_folder_lock(folder: Path) -> int:
+    """A descriptor through which `lock_file` locks a folder. Raises OSError."""
+    if sys.platform == "win32":  # only files can be locked; this one is deleted when all have closed it
+        return os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_TEMPORARY)
+    return os.open(folder, os.O_RDONLY)
+
+
+def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
+    """Lock a file until `fd` is closed. False where the file system has no locks. Raises as `Lock` does."""
     try:
-        fcntl.flock(fd, operation)
+        if sys.platform == "win32":
+            windows.lock(fd, is_shared=is_shared, wait=wait)
+        else:
+            fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
     except OSError as error:
         if error.errno not in NO_LOCKS:
             raise
@@ -61,9 +81,21 @@ def _flock(fd: int, operation: int) -> bool:
     return True
 
 
+def has_record_locks(folder: Path) -> bool:
+    """Whether the file system there has the locks that SQLite needs. Raises OSError."""
+    if sys.platform == "win32":
+        return True
+    with tempfile.TemporaryFile(dir=folder) as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in NO_LOCKS:
+                raise
+            return False
+    return True
+
+
 def _bind_name(name: socket.socket, fd: int) -> None:
-    if sys.platform != "linux":  # no abstract sockets: nothing is locked
-        return
     try:
         name.bind(_name_of(fd))
     except OSError as error:
@@ -73,6 +105,7 @@ def _bind_name(name: socket.socket, fd: int) -> None:
 
 
 def _socket() -> socket.socket:
+    assert sys.platform == "linux"
     return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import signal
+import sys
 from pathlib import Path
 
 import psutil
@@ -26,27 +26,40 @@ def set_lowest_priority(process: psutil.Process) -> None:
     Called before it has threads: those that it starts inherit all this. Linux compares priorities only within a session
     where it groups processes by these (sched(7), "The autogroup feature"), so the session gets the lowest one, too.
     """
-    for take in (
-        lambda: process.nice(LOWEST),
-        lambda: _nice_session(process.pid, LOWEST),
-        lambda: process.ionice(psutil.IOPRIO_CLASS_IDLE),
-        lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
-    ):
+    if sys.platform == "win32":
+        steps = [lambda: process.nice(psutil.IDLE_PRIORITY_CLASS), lambda: process.ionice(psutil.IOPRIO_VERYLOW)]
+    else:
+        steps = [
+            lambda: process.nice(LOWEST),
+            lambda: _nice_session(process.pid, LOWEST),
+            lambda: process.ionice(psutil.IOPRIO_CLASS_IDLE),
+            lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
+        ]
+    for take in steps:
         with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
             take()
+
+
+def lower_own_priority() -> None:
+    """Let other processes go first, but not so far that this one stalls beside a run on all cores."""
+    if sys.platform == "win32":
+        return  # a lower priority class gets next to no time there
+    os.nice(10)
 
 
 def give_time_to_leave(pid: int) -> None:
     """Let a process of the lowest priority share busy cores with other sessions again, so that its memory is soon free.
 
-    Of all that `set_lowest_priority` does, only this can be undone without privileges.
+    Of all that `set_lowest_priority` does, only this can be undone on Linux without privileges.
     """
-    with contextlib.suppress(OSError, AttributeError):  # not on this system, or it has ended
+    with contextlib.suppress(psutil.Error, OSError):  # it has ended
+        if sys.platform == "win32":
+            psutil.Process(pid).nice(psutil.NORMAL_PRIORITY_CLASS)
         _nice_session(pid, 0)
 
 
 def _nice_session(pid: int, nice: int) -> None:
-    if os.getsid(pid) == pid:  # else it shares its session with programs of the user's
+    if sys.platform == "linux" and os.getsid(pid) == pid:  # else it shares its session with programs of the user's
         Path(f"/proc/{pid}/autogroup").write_text(f"{nice}", encoding="ascii")
 
 
@@ -76,4 +89,4 @@ class CpuThrottle:
         if is_suspended != self._is_suspended:
             self._is_suspended = is_suspended
             with contextlib.suppress(psutil.Error):  # it has ended
-                self._process.send_signal(signal.SIGSTOP if is_suspended else signal.SIGCONT)
+                (self._process.suspend if is_suspended else self._process.resume)()

@@ -1,0 +1,23 @@
+# The quick tests and the demo on real Windows and macOS. This workflow has not run yet; .ci/run tests under Wine.
+name: systems
+on: [push, pull_request, workflow_dispatch]
+permissions:
+  contents: read
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest]
+        python: ["3.11", "3.13"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install --editable ".[dev,board]"
+      - run: gossip warmup
+      - run: gossip demo
+      - run: python -m pytest -n auto --dist worksteal -rs

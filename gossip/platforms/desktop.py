@@ -1,0 +1,65 @@
+"""What volunteering needs of a Windows or macOS desktop. Linux desktops are asked over sockets, in apps/volunteer/."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+if sys.platform == "win32":
+    from gossip.platforms import windows
+
+IOREG = ("/usr/sbin/ioreg", "-r", "-c", "IOHIDSystem", "-d", "1")
+RUN_KEY = r"Software\Microsoft\Windows\CurrentVersion\Run"  # of the current user; Task Manager lists it as startup apps
+
+
+def since_system_input() -> float | None:
+    """Seconds since the last key press or mouse movement; None on Linux, or if it is unknown."""
+    if sys.platform == "win32":
+        return windows.seconds_since_input()
+    if sys.platform != "darwin":
+        return None
+    try:
+        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=1, check=False).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return min((int(ns) / 1e9 for ns in re.findall(rb'"HIDIdleTime" = (\d+)', listed)), default=None)
+
+
+def is_marked_metered() -> bool | None:
+    """Whether Windows counts the connection as metered; None elsewhere, or if it is unknown."""
+    if sys.platform == "win32":
+        return windows.is_metered()
+    return None
+
+
+def reload_time_zone() -> None:
+    """Follow a change of the time zone. On Windows a process keeps the one that it began with."""
+    if sys.platform != "win32":
+        time.tzset()
+
+
+def add_startup_app(name: str, arguments: Sequence[str]) -> None:
+    """Have Windows run our Python with these arguments at each login, without a window. Raises OSError."""
+    assert sys.platform == "win32"
+    import winreg
+
+    command = subprocess.list2cmdline([Path(sys.executable).with_name("pythonw.exe"), *arguments])
+    with winreg.CreateKey(winreg.HKEY_CURRENT_USER, RUN_KEY) as key:
+        winreg.SetValueEx(key, name, 0, winreg.REG_SZ, command)
+
+
+def remove_startup_app(name: str) -> bool:
+    """Undo `add_startup_app`. False if there was nothing to undo. Raises OSError."""
+    assert sys.platform == "win32"
+    import winreg
+
+    with winreg.CreateKey(winreg.HKEY_CURRENT_USER, RUN_KEY) as key:
+        try:
+            winreg.DeleteValue(key, name)
+        except FileNotFoundError:
+            return False
+    return True

@@ -1,0 +1,64 @@
+"""Where a user's caches, settings and state are kept. None of these folders need exist yet.
+
+Linux and macOS have them in ~/.cache, ~/.config and ~/.local/state. Windows has all in %LOCALAPPDATA%, which does not
+roam: a node's key and a privacy ledger belong to one machine. XDG_CONFIG_HOME and XDG_STATE_HOME count on all systems.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+import tempfile
+from pathlib import Path
+
+FONTS = (
+    ("~/AppData/Local/Microsoft/Windows/Fonts", os.environ.get("WINDIR", "C:/Windows") + "/Fonts")
+    if sys.platform == "win32"
+    else (
+        *("/usr/share/fonts", "/usr/local/share/fonts", "~/.local/share/fonts", "~/.fonts"),
+        *("/System/Library/Fonts", "/Library/Fonts", "~/Library/Fonts"),
+    )
+)
+
+
+def user_cache() -> Path:
+    """Raises RuntimeError for a user without a home folder, as do the next two."""
+    return _folder(None, ".cache", "cache")
+
+
+def user_config() -> Path:
+    return _folder(os.environ.get("XDG_CONFIG_HOME"), ".config", "config")
+
+
+def user_state() -> Path:
+    return _folder(os.environ.get("XDG_STATE_HOME"), ".local/state", "state")
+
+
+def _folder(chosen: str | None, in_home: str, on_windows: str) -> Path:
+    if sys.platform == "win32" and not chosen:
+        return Path(os.environ.get("LOCALAPPDATA") or "~/AppData/Local", "gossip", on_windows).expanduser()
+    return Path(chosen or f"~/{in_home}", "gossip").expanduser()
+
+
+def user_runtime() -> Path:
+    """The folder with the sockets of a Linux desktop."""
+    return Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{_user_id()}")
+
+
+def user_temporary(name: str) -> Path:
+    """A path in the temporary folder that differs between users. Raises FileNotFoundError without such a folder."""
+    return Path(tempfile.gettempdir(), f"{name}-{_user_id()}")
+
+
+def is_own_temporary(path: Path) -> bool:
+    """Whether a folder in the temporary one is ours, closed to others, and no link. Raises OSError."""
+    found = path.lstat()
+    is_ours = sys.platform == "win32" or (found.st_uid == _user_id() and not found.st_mode & 0o077)
+    return stat.S_ISDIR(found.st_mode) and is_ours
+
+
+def _user_id() -> int:
+    if sys.platform == "win32":  # each user has a temporary folder of their own
+        return 0
+    return os.geteuid()

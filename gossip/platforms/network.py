@@ -1,0 +1,115 @@
+"""The default gateway, the names of interfaces, and what differs about sockets. Nothing here sends a packet."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import ipaddress
+import os
+import re
+import socket
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+if sys.platform == "win32":
+    from gossip.platforms import windows
+
+# Interfaces to containers and virtual machines on this machine, by the beginning of their names.
+INWARD_INTERFACES = (
+    *("docker", "br-", "virbr", "lxc", "cni", "veth"),
+    *("vEthernet (WSL", "vEthernet (Default Switch", "VirtualBox Host-Only", "VMware Network Adapter"),
+)
+TUNNEL_INTERFACES = re.compile(r"^(tun|tap|wg|zt)|vpn|wireguard|nordlynx|mullvad", re.IGNORECASE)
+IPV6_TABLE = Path("/proc/net/if_inet6")
+NO_LINGER = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)  # SO_LINGER's value that closes by a reset
+_SOCKET_ERRORS = {
+    errno.EADDRINUSE: "Address already in use",
+    errno.EADDRNOTAVAIL: "Cannot assign requested address",
+    errno.ECONNREFUSED: "Connection refused",
+    errno.ECONNRESET: "Connection reset by peer",
+    errno.EHOSTUNREACH: "No route to host",
+    errno.ETIMEDOUT: "Connection timed out",
+}
+_UP_WITH_GATEWAY = 0x3  # RTF_UP | RTF_GATEWAY
+_RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
+
+
+def unix_socket() -> socket.socket:
+    """Raises OSError on Windows."""
+    if sys.platform == "win32":
+        raise OSError(errno.EAFNOSUPPORT, "Python has no Unix sockets on Windows")
+    return socket.socket(socket.AF_UNIX)
+
+
+def share_port(unbound: socket.socket) -> None:
+    """Let a socket bind a port that other sockets of ours use."""
+    unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):  # BSD and macOS need it
+            unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+
+
+def end_zmq_connection(connected: socket.socket) -> None:
+    """End a connection that libzmq owns. Raises OSError.
+
+    On Windows, libzmq 4.3.5 aborts the process when it uses a socket that was shut down (WSAESHUTDOWN, tcp.cpp). So
+    there we announce a frame of impossible size, and the other end's libzmq closes. Other software may not.
+    """
+    if sys.platform == "win32":
+        connected.send(b"\xff" * 9)
+    else:
+        connected.shutdown(socket.SHUT_RDWR)
+
+
+def socket_error_text(number: int) -> str:
+    """`os.strerror` that also knows the errors of Windows sockets."""
+    if number in _SOCKET_ERRORS:
+        return _SOCKET_ERRORS[number]
+    return errno.errorcode.get(number, "Unknown error") if number >= 10_000 else os.strerror(number)
+
+
+def bytes_received(connected: socket.socket) -> int:
+    """Bytes that the kernel has received over a TCP connection; 0 except on Linux. Raises OSError."""
+    if sys.platform != "linux":
+        return 0
+    info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED_AT + 8)
+    return int.from_bytes(info[_RECEIVED_AT:], sys.byteorder)
+
+
+def ipv6_flags() -> dict[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
+    """IFA_F_* of each IPv6 address. Only Linux tells them."""
+    with contextlib.suppress(OSError):
+        rows = map(str.split, IPV6_TABLE.read_text(errors="replace").splitlines())
+        return {ipaddress.IPv6Address(int(row[0], 16)): int(row[4], 16) for row in rows}
+    return {}
+
+
+def gateway_address() -> str:
+    """The next hop of the default IPv4 route, or "". Raises OSError and subprocess.TimeoutExpired."""
+    if sys.platform == "win32":
+        return windows.next_hop("192.0.2.1")  # reserved for documentation, so only the default route leads there
+    if sys.platform == "linux":
+        return gateway_in_linux_table(Path("/proc/net/route").read_text())
+    command = ["/sbin/route", "-n", "get", "-inet", "default"]
+    return gateway_in_bsd_route(subprocess.run(command, capture_output=True, text=True, timeout=2).stdout)
+
+
+def gateway_in_linux_table(table: str) -> str:
+    """The default route's gateway in /proc/net/route, or "". Of several, the one with the lowest metric."""
+    routes = [
+        (int(metric), gateway)
+        for _, destination, gateway, flags, _, _, metric, mask, *_ in map(str.split, table.splitlines()[1:])
+        if destination == mask == "00000000" and int(flags, 16) & _UP_WITH_GATEWAY == _UP_WITH_GATEWAY
+    ]
+    if not routes:
+        return ""
+    _, gateway = min(routes, key=lambda route: route[0])
+    return socket.inet_ntoa(struct.pack("=I", int(gateway, 16)))  # printed in the machine's byte order
+
+
+def gateway_in_bsd_route(output: str) -> str:
+    """The gateway in the output of `route -n get default`, or ""."""
+    found = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", output, re.MULTILINE)
+    return found[1] if found else ""

@@ -1,0 +1,150 @@
+"""Pipes that can be polled beside sockets, and written without blocking.
+
+Windows can do neither with a pipe. There a thread copies between the pipe and a pair of sockets.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+READ_BYTES = 65_536
+
+if sys.platform == "win32":
+    import msvcrt
+    import subprocess
+
+    class PipeReader:
+        def __init__(self, fd: int) -> None:
+            self._socket, _ = _copying(_into_socket, fd)
+
+        def fileno(self) -> int:
+            return self._socket.fileno()
+
+        def read(self) -> bytes:
+            return self._socket.recv(READ_BYTES)
+
+        def close(self) -> None:
+            self._socket.close()
+
+    class PipeWriter:
+        def __init__(self, fd: int) -> None:
+            self._socket, self._thread = _copying(_into_pipe, fd)
+            self._socket.setblocking(False)
+
+        def write(self, data: bytes | bytearray) -> int:
+            return self._socket.send(data)
+
+        def finish(self, rest: bytes | bytearray) -> None:
+            with self._socket, contextlib.suppress(ConnectionError):
+                self._socket.setblocking(True)
+                self._socket.sendall(rest)
+            self._thread.join()
+
+    def _copying(copy: Callable[[int, socket.socket], None], fd: int) -> tuple[socket.socket, threading.Thread]:
+        ours, theirs = socket.socketpair()
+        pipe = os.dup(fd)  # closing a descriptor waits for the thread that uses it
+
+        def run() -> None:
+            with theirs, contextlib.suppress(OSError):
+                copy(pipe, theirs)
+            os.close(pipe)
+
+        thread = threading.Thread(target=run, name="pipe", daemon=True)
+        thread.start()
+        return ours, thread
+
+    def _into_socket(pipe: int, end: socket.socket) -> None:
+        while data := os.read(pipe, READ_BYTES):
+            end.sendall(data)
+
+    def _into_pipe(pipe: int, end: socket.socket) -> None:
+        while data := end.recv(READ_BYTES):
+            os.write(pipe, data)
+
+else:
+
+    class PipeReader:
+        """The reading end of a pipe, for `select` and ZeroMQ's poller."""
+
+        def __init__(self, fd: int) -> None:
+            """fd: stays the caller's to close."""
+            self._fd = os.dup(fd)
+
+        def fileno(self) -> int:
+            return self._fd
+
+        def read(self) -> bytes:
+            """What has arrived; waits if nothing has. Empty at the end."""
+            return os.read(self._fd, READ_BYTES)
+
+        def close(self) -> None:
+            os.close(self._fd)
+
+    class PipeWriter:
+        """The writing end of a pipe, which does not block until `finish`."""
+
+        def __init__(self, fd: int) -> None:
+            """fd: stays the caller's to close."""
+            self._fd = fd
+            os.set_blocking(fd, False)
+
+        def write(self, data: bytes | bytearray) -> int:
+            """Returns the bytes written. Raises BlockingIOError if it is full, ConnectionError without a reader."""
+            return os.write(self._fd, data)
+
+        def finish(self, rest: bytes | bytearray) -> None:
+            """Write the last bytes, and wait until all are in the pipe or its reader has gone."""
+            os.set_blocking(self._fd, True)
+            with contextlib.suppress(ConnectionError):
+                while rest:
+                    rest = rest[self.write(rest) :]
+
+
+def take_standard_input() -> int:
+    """A descriptor of standard input on which a thread may wait. Standard input itself is empty from now on.
+
+    On Windows, loading a library inspects standard input, and hangs while another thread reads from it.
+    """
+    taken = os.dup(0)
+    redirect_to_null(0)
+    return taken
+
+
+@functools.cache
+def standard_input() -> PipeReader:
+    return PipeReader(take_standard_input())
+
+
+def redirect_to_null(fd: int) -> None:
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, fd)
+    os.close(null)
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """Whether a write has failed because nobody reads any more."""
+    return error.errno == errno.EPIPE or (sys.platform == "win32" and error.errno == errno.EINVAL)
+
+
+def pass_to_child(fd: int) -> tuple[int, dict[str, Any]]:
+    """Returns (the number that the child gives to `from_parent`, the options of Popen that let it inherit `fd`)."""
+    if sys.platform == "win32":
+        os.set_inheritable(fd, True)
+        handle = msvcrt.get_osfhandle(fd)
+        return handle, {"startupinfo": subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]})}
+    return fd, {"pass_fds": (fd,)}
+
+
+def from_parent(number: int) -> int:
+    """The descriptor that `pass_to_child` has passed; -1 for -1."""
+    if sys.platform == "win32" and number >= 0:
+        return msvcrt.open_osfhandle(number, os.O_NOINHERIT)
+    return number

@@ -1,0 +1,116 @@
+"""Starts a process apart from our terminal, identifies it, and stops it.
+
+On POSIX this needs the standard library only: it runs on hosts where gossip is not installed yet (deploy/ssh/remote/).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Literal
+
+if sys.platform == "win32":
+    import psutil
+
+    from gossip.platforms import windows
+else:
+    import pwd
+
+
+def spawn(words: Sequence[str], own: Literal["", "group", "session"] = "", **options: Any) -> subprocess.Popen[bytes]:
+    """Popen with these options. Raises OSError.
+
+    own: in a "group" of its own, our Ctrl-C does not reach the process; in a "session" it also outlives our terminal.
+    On Windows it always gets a hidden console of its own.
+    """
+    if sys.platform == "win32":
+        # A virtual environment's python.exe only starts the real one, which has another process id. So start the real
+        # one, as multiprocessing does (bpo-35797).
+        if words[0] == sys.executable != (real := getattr(sys, "_base_executable", sys.executable)):
+            words = [real, *words[1:]]
+            options["env"] = {**(options.get("env") or os.environ), "__PYVENV_LAUNCHER__": sys.executable}
+        flags = subprocess.CREATE_NO_WINDOW
+        if own == "session":
+            with contextlib.suppress(PermissionError):  # our job object may forbid it
+                return subprocess.Popen(words, creationflags=flags | subprocess.CREATE_BREAKAWAY_FROM_JOB, **options)
+        return subprocess.Popen(words, creationflags=flags, **options)
+    return subprocess.Popen(
+        words, process_group=0 if own == "group" else None, start_new_session=own == "session", **options
+    )
+
+
+def ask_to_stop(pid: int, *, with_group: bool = False) -> None:
+    """Send SIGTERM, unless the process has ended. Raises PermissionError for another user's.
+
+    with_group: on POSIX, also to the rest of the group that it leads. On Windows the process receives it through
+    signals.py; one that does not listen is killed.
+    """
+    if sys.platform == "win32":
+        if not windows.set_event(windows.STOP_EVENT.format(pid=pid)):
+            kill_process(pid)
+    else:
+        with contextlib.suppress(ProcessLookupError):
+            (os.killpg if with_group else os.kill)(pid, signal.SIGTERM)
+
+
+def terminate(child: subprocess.Popen[bytes]) -> None:
+    """`Popen.terminate` that lets the process save its work on Windows too."""
+    if child.poll() is None:
+        ask_to_stop(child.pid)
+
+
+def kill_process(pid: int) -> None:
+    """End a process at once, unless it has ended. Raises PermissionError for another user's."""
+    if sys.platform == "win32":
+        try:
+            os.kill(pid, 128 + signal.SIGTERM)  # the number becomes its exit status
+        except OSError:
+            with contextlib.suppress(psutil.Error):  # access is also denied while a process is ending
+                psutil.Process(pid).wait(1)
+            if born_at(pid):
+                raise
+    else:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def born_at(pid: int) -> str:
+    """When a running process began, as its system writes it; "" where there is none, or only a zombie."""
+    if sys.platform == "win32":
+        with contextlib.suppress(psutil.Error):
+            return f"{psutil.Process(pid).create_time():.3f}" if psutil.pid_exists(pid) else ""
+        return ""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return "" if fields[0] == "Z" else fields[19]
+    except OSError:
+        if Path("/proc/self/stat").exists():
+            return ""
+    try:
+        command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
+        fixed = {**os.environ, "TZ": "UTC0", "LC_ALL": "C"}  # else the date changes with the time zone and language
+        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False, env=fixed)
+        words = done.stdout.split()
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return "" if not words or words[0].startswith("Z") else " ".join(words[1:])
+
+
+def boot_id() -> str:
+    """The number that Linux draws when it starts; elsewhere the date in `born_at` is enough."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+
+
+def own_account() -> Any:
+    """This user's entry in the password database. Raises KeyError where there is none, as on Windows."""
+    if sys.platform == "win32":
+        raise KeyError("Windows has no password database")
+    return pwd.getpwuid(os.getuid())

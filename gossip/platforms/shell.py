@@ -1,0 +1,65 @@
+"""Writes commands so that they can be pasted into this system's shells, and splits those that a user has written."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Iterable
+from pathlib import Path, PurePath
+
+from gossip.platforms import IS_WINDOWS
+
+SET_CLOCK = "as administrator: w32tm /resync" if IS_WINDOWS else "sudo timedatectl set-ntp true"
+
+
+def quote(word: str | PurePath) -> str:
+    """One argument: for a POSIX shell, or for both PowerShell and cmd.
+
+    These two have no common way to write $, ` or %NAME%. Such a word is written for PowerShell, the default shell.
+    """
+    text = str(word)
+    if not IS_WINDOWS:
+        return shlex.quote(text)
+    if re.fullmatch(r"[\w./\\:=+-]+%?", text):
+        return text
+    if re.search(r'[$`"“”„]|%.+%', text):
+        return "'" + re.sub("['‘’‚‛]", r"\g<0>\g<0>", text) + "'"
+    return '"' + re.sub(r"\\+$", r"\g<0>\g<0>", text) + '"'
+
+
+def join(words: Iterable[str | PurePath]) -> str:
+    return " ".join(map(quote, words))
+
+
+def split(command: str) -> list[str]:
+    """The words of a command; on Windows a backslash is an ordinary character. Raises ValueError for an open quote."""
+    lexer = shlex.shlex(command, posix=True)
+    lexer.whitespace_split, lexer.commenters, lexer.escape = True, "", "" if IS_WINDOWS else "\\"
+    return list(lexer)
+
+
+def install_extra(extra: str) -> str:
+    """How to add optional packages to this installation. Those by uv and pipx have no pip on the search path."""
+    wanted = quote(f"gossip-sgd[{extra}]")
+    if Path(sys.prefix, "uv-receipt.toml").exists():
+        return f"uv pip install --python {quote(sys.prefix)} {wanted}"
+    if Path(sys.prefix, "pipx_metadata.json").exists():
+        return f"pipx runpip gossip-sgd install {wanted}"
+    return f"pip install {wanted}"
+
+
+def set_variable(name: str, value: str) -> str:
+    return f"setx {name} {value} (then open a new terminal)" if IS_WINDOWS else f"export {name}={value}"
+
+
+def show_log(path: PurePath) -> str:
+    return f"{'notepad' if IS_WINDOWS else 'tail -f'} {quote(path)}"
+
+
+def allow_port(port: int | str) -> str:
+    """How to let others connect to a TCP port through this machine's firewall."""
+    if IS_WINDOWS:
+        rule = f"name=gossip dir=in action=allow protocol=TCP localport={port}"
+        return f"as administrator: netsh advfirewall firewall add rule {rule}"
+    return f"sudo ufw allow {port}/tcp"

@@ -1,0 +1,64 @@
+"""Delivers every request to stop to a Python signal handler.
+
+Windows has only Ctrl-C as a signal. There, Ctrl-Break, the closing of the console and `processes.ask_to_stop` all
+arrive as SIGTERM. They interrupt no system call: the handler runs when the main thread next wakes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+if sys.platform == "win32":
+    from gossip.platforms import windows
+
+
+@contextlib.contextmanager
+def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator[None]:
+    """Within this context these signals call the handler. For the main thread only."""
+    if signal.SIGTERM in numbers:
+        _receive_stop_requests()
+    before = {number: signal.signal(number, handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, earlier in before.items():
+            signal.signal(number, earlier)
+
+
+def hangup_signals() -> tuple[int, ...]:
+    """SIGHUP, which a closed terminal sends; nothing on Windows, and under nohup."""
+    if sys.platform == "win32":
+        return ()
+    return () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
+
+
+@functools.cache
+def _receive_stop_requests() -> None:
+    if sys.platform == "win32":
+        windows.on_console_events(_on_console_event)
+        if event := windows.create_event(windows.STOP_EVENT.format(pid=os.getpid())):
+            threading.Thread(target=_wait_for_requests, args=(event,), name="stop requests", daemon=True).start()
+
+
+if sys.platform == "win32":
+
+    def _wait_for_requests(event: int) -> None:
+        while windows.wait_for_event(event):
+            if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+                os._exit(128 + signal.SIGTERM)  # the C library would exit with 3, which means "finished already"
+            signal.raise_signal(signal.SIGTERM)
+
+    def _on_console_event(event: int) -> bool:
+        if event < windows.CTRL_BREAK_EVENT or not callable(signal.getsignal(signal.SIGTERM)):
+            return False
+        signal.raise_signal(signal.SIGTERM)
+        if event >= windows.CTRL_CLOSE_EVENT:  # Windows ends the process when this returns, or after 5 s
+            threading.Event().wait()
+        return True

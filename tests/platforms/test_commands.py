@@ -1,0 +1,89 @@
+"""What users type and read on Windows."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from gossip.cli import cli
+from gossip.platforms import IS_WINDOWS, desktop, shell
+
+on_windows = pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows or Wine")
+
+
+@pytest.mark.parametrize(
+    ("word", "quoted"),
+    [
+        (r"C:\runs\été-2", r"C:\runs\été-2"),
+        ("Ann's cats & dogs", '"Ann\'s cats & dogs"'),
+        ("cat,dog", '"cat,dog"'),
+        ("my photos\\", '"my photos\\\\"'),
+        ("it's $5", "'it''s $5'"),
+    ],
+)
+def test_quoting_for_windows(word: str, quoted: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shell, "IS_WINDOWS", True)
+    assert shell.quote(word) == quoted
+
+
+def test_this_systems_shell_reads_a_command_as_it_was_meant() -> None:
+    words = ["my photos (2024)", "cats & dogs", "l'été", "a,b", "5%", "gossip-sgd[board]", r"runs\demo"]
+    command = shell.join([sys.executable, "-c", "import sys; print(ascii(sys.argv[1:]))", *words])
+    assert subprocess.check_output(command, shell=True, text=True).strip() == ascii(words)
+
+
+def test_backslashes_stay_in_a_windows_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shell, "IS_WINDOWS", True)
+    assert shell.split(r'xcopy {file} "\\nas\my runs" D:\#1') == ["xcopy", "{file}", r"\\nas\my runs", r"D:\#1"]
+
+
+@pytest.mark.parametrize(("mark", "tool"), [("uv-receipt.toml", "uv"), ("pipx_metadata.json", "pipx"), ("x", "pip")])
+def test_extras_are_installed_as_gossip_was(
+    mark: str, tool: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / mark).touch()
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    words = shell.split(shell.install_extra("board"))
+    assert (words[0], words[-1]) == (tool, "gossip-sgd[board]")
+
+
+@pytest.mark.parametrize("command", ["deploy", "queue", "unit"])
+def test_a_command_that_needs_linux_names_an_alternative(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.commands.sections.IS_WINDOWS", True)
+    needs, instead = str(CliRunner().invoke(cli, [command]).exception).split("; ")
+    assert "needs Linux" in needs and "gossip " in instead
+    assert CliRunner().invoke(cli, [command, "--help"]).exit_code == 0
+
+
+@on_windows
+def test_a_pipe_gets_every_letter() -> None:
+    code = "from gossip.ui import streams; streams.prepare(); print('rosé 猫')"
+    assert subprocess.check_output([sys.executable, "-c", code]).strip() == "rosé 猫".encode()
+
+
+@on_windows
+def test_the_doctor_gives_the_firewall_rule() -> None:
+    from gossip.deploy.doctor import check_firewall
+
+    (finding,) = check_firewall("tcp://[::]:7710")
+    assert "netsh advfirewall" in finding.fix and finding.fix.endswith("localport=7710")
+    assert not list(check_firewall("none"))
+
+
+@on_windows
+def test_a_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import winreg
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(desktop, "RUN_KEY", r"Software\gossip-test")
+    assert CliRunner().invoke(cli, ["volunteer", str(tmp_path), "--install"], catch_exceptions=False).exit_code == 0
+    with winreg.OpenKey(winreg.HKEY_CURRENT_USER, desktop.RUN_KEY) as key:
+        program, *words = shell.split(winreg.QueryValueEx(key, "gossip volunteer")[0])
+    assert Path(program).is_file() and words == ["-P", "-m", "gossip", "volunteer"]
+    said = [CliRunner().invoke(cli, ["volunteer", "--remove"]).output.split()[0] for _ in range(2)]
+    winreg.DeleteKey(winreg.HKEY_CURRENT_USER, desktop.RUN_KEY)
+    assert said == ["removed", "nothing"]

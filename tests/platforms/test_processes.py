@@ -1,0 +1,117 @@
+"""Processes are started, heard and stopped alike on all systems."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import site
+import subprocess
+import sys
+import threading
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import gossip
+from gossip.platforms import IS_WINDOWS
+from gossip.platforms.child_guard import ChildGuard
+from gossip.platforms.pipes import PipeReader, PipeWriter, pass_to_child
+from gossip.platforms.processes import born_at, spawn, terminate
+from gossip.process.processes import end_processes, wait_until
+
+SAVES = """
+import os, signal, sys, time
+from gossip.platforms.signals import on_signals
+heard = []
+with on_signals(lambda number, frame: heard.append(number), signal.SIGTERM):
+    print("ready", flush=True)
+    {}
+    while not heard:
+        time.sleep(0.01)
+print("saved")
+"""
+
+
+@contextlib.contextmanager
+def running(code: str, **options: object) -> Iterator[subprocess.Popen[bytes]]:
+    with spawn([sys.executable, "-c", code], "group", stdout=subprocess.PIPE, bufsize=0, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_a_process_that_is_asked_to_stop_can_save() -> None:
+    with running(SAVES.format("")) as process:
+        process.stdout.readline()
+        terminate(process)
+        assert process.stdout.read().strip() == b"saved" and process.wait() == 0
+
+
+@pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows or Wine")
+@pytest.mark.parametrize("event", [1, 2], ids=["Ctrl-Break", "closed console"])
+def test_a_console_event_leaves_time_to_save(event: int) -> None:
+    """Windows delivers these by starting a thread at CtrlRoutine."""
+    send = f"import ctypes; k = ctypes.windll.kernel32; k.CreateThread(None, 0, k.CtrlRoutine, {event}, 0, None)"
+    with running(SAVES.format(send)) as process:
+        assert process.stdout.read().split() == [b"ready", b"saved"]
+
+
+def test_a_process_that_does_not_stop_is_killed() -> None:
+    with running(SAVES.format("time.sleep(600)")) as process:
+        process.stdout.readline()
+        assert end_processes([process.pid], 0.2) == [process.pid]
+        assert not born_at(process.pid)
+
+
+def test_a_process_without_a_handler_ends_at_once() -> None:
+    with running("import time; print(flush=True); time.sleep(600)") as process:
+        process.stdout.readline()
+        assert end_processes([process.pid], 300) == []
+
+
+def test_in_a_virtual_environment_the_child_is_python_itself(tmp_path: Path) -> None:
+    """uv and pipx install into one. On Windows its python.exe only starts another process."""
+    venv.create(tmp_path, symlinks=not IS_WINDOWS)
+    child = "import os, sys; print(os.getpid(), sys.prefix)"
+    code = "import sys; from gossip.platforms.processes import spawn; "
+    code += f"p = spawn([sys.executable, '-c', {child!r}], stdout=1); p.wait(); print(p.pid, sys.prefix)"
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join([str(Path(gossip.__file__).parents[1]), *site.getsitepackages()])
+    }
+    python = tmp_path / ("Scripts/python.exe" if IS_WINDOWS else "bin/python")
+    inner, outer = subprocess.check_output([python, "-c", code], env=environment, text=True).splitlines()
+    assert inner == outer
+
+
+def test_a_guarded_command_and_its_children_end_with_the_guard() -> None:
+    child = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
+    with ChildGuard() as guard:
+        code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], stdout=1)"
+        process = guard.start([sys.executable, "-c", code], keeps_output=True)
+        assert born_at(pid := int(process.stdout.readline()))
+    process.communicate()
+    assert wait_until(lambda: not born_at(pid), 300)
+
+
+def test_a_child_inherits_a_pipe() -> None:
+    reader, writer = os.pipe()
+    number, options = pass_to_child(writer)
+    code = f"import os; from gossip.platforms.pipes import from_parent; os.write(from_parent({number}), b'a\\n')"
+    with running(code, **options), contextlib.closing(PipeReader(reader)) as pipe:
+        os.close(writer)
+        os.close(reader)
+        assert b"".join(iter(pipe.read, b"")) == b"a\n"
+
+
+def test_a_full_pipe_neither_blocks_nor_loses_bytes() -> None:
+    reader, writer = os.pipe()
+    pipe, written = PipeWriter(writer), 0
+    with pytest.raises(BlockingIOError):
+        while True:
+            written += pipe.write(b"x" * 65_536)
+    threading.Thread(target=lambda: (pipe.finish(b"end"), os.close(writer))).start()
+    with os.fdopen(reader, "rb") as file:
+        assert file.read() == b"x" * written + b"end"

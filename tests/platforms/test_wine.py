@@ -1,0 +1,101 @@
+"""Python for Windows, under Wine: the tests of this folder, and a swarm together with Linux."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+
+import pytest
+from own_pictures import draw
+from paced import PACED
+from processes import ONE_THREAD, EventTail, GossipProcess, wait_until
+
+from gossip.observe import Event
+from tests.platforms import wine
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("wine"),
+    pytest.mark.timeout(1800),  # with the installation, and compiling the kernels
+    pytest.mark.skipif(not wine.is_possible(), reason=f"needs Wine on x86-64 Linux: {', '.join(wine.PROGRAMS)}"),
+]
+PATIENCE_S = 150.0
+
+
+@pytest.fixture(scope="module")
+def windows(tmp_path_factory: pytest.TempPathFactory) -> Iterator[wine.WindowsPython]:
+    python = wine.WindowsPython(tmp_path_factory.mktemp("wine"))
+    try:
+        python.build(["pytest", "pytest-timeout", "pytest-xdist", "hypothesis"])
+        python.start()
+        yield python
+    finally:
+        python.stop()
+        shutil.rmtree(python.folder, ignore_errors=True)
+
+
+def run(windows: wine.WindowsPython, *words: str) -> str:
+    """What Python prints with these arguments, in C:\\. It must succeed."""
+    command, environment = [*windows.command, *words], os.environ | windows.environment
+    done = subprocess.run(command, cwd=windows.drive_c, env=environment, input=b"", capture_output=True, check=False)
+    printed = (done.stdout + done.stderr).decode(errors="replace")
+    assert done.returncode == 0, printed
+    return printed
+
+
+def test_the_platform_layer(windows: wine.WindowsPython) -> None:
+    words = (r"G:\tests\platforms", r"--ignore=G:\tests\platforms\test_wine.py", "-p", "no:cacheprovider")
+    assert " passed" in run(windows, "-m", "pytest", *words)
+
+
+def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPython) -> None:
+    """Each has pictures of its own. In the end, Linux predicts a class that only it had with the model from Windows."""
+    home = windows.drive_c
+    draw(home / "first", {"red": 40, "green": 40})
+    draw(home / "Mes photos d'été", {"green": 40, "blue": 40}, seed=2)
+    run(windows, "-m", "gossip", "warmup")
+    local = ("--listen", "127.0.0.1:0", "--run-dir")
+    with contextlib.ExitStack() as stack:
+
+        def on_linux(*words: str, name: str) -> GossipProcess:
+            process = GossipProcess(*words, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"))
+            return stack.enter_context(contextlib.closing(process))
+
+        founder = on_linux("node", "first", "--classes", "blue", "--time", "5 h", *local, "linux", name="linux")
+        ticket = founder.wait_for_text("gossip node --join ", PATIENCE_S)
+        folder, tail = home / "côté Windows", EventTail(home / "côté Windows")
+
+        def wait_for(name: str, when: Callable[[Event], bool] = lambda event: True) -> Event:
+            def poll() -> Event | None:
+                tail.read()
+                return next((event for event in tail.events if event["event"] == name and when(event)), None)
+
+            return wait_until(poll, PATIENCE_S, f"{name} on Windows")
+
+        def on_windows(*words: str) -> None:
+            paced = (r"G:\tests\system\paced.py", "python", "-m", "gossip", "node", *words, *local, folder.name)
+            environment, pipe = os.environ | windows.environment | ONE_THREAD, subprocess.PIPE
+            node = subprocess.Popen(
+                [*windows.command, *paced], cwd=home, env=environment, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT
+            )
+            threading.Thread(target=lambda: print(node.stdout.read().decode()), daemon=True).start()
+            stack.callback(node.kill)
+
+        on_windows("--join", ticket, "Mes photos d'été")
+        wait_for("status", lambda event: event["step"] > 300 and event["exchanges"] > 10)
+        wait_for("checkpoint_saved")
+        run(windows, "-c", f"import os; os.kill({wait_for('started')['pid']}, 9)")
+        tail.read()
+        tail.events.clear()
+
+        on_windows()
+        assert wait_for("restored")["step"] > 0
+        trained = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
+        wait_for("status", lambda event: event["step"] > trained + 100)
+        assert "everything is saved" in run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
+        seen = on_linux("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
+        assert seen.result(PATIENCE_S)["class"] == "red"

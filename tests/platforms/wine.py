@@ -1,0 +1,105 @@
+"""Runs Python for Windows under Wine, with this checkout and its dependencies.
+
+    python tests/platforms/wine.py -m gossip demo
+    python tests/platforms/wine.py -m pytest -n 2        # the tests of `make test`
+
+The first call builds it in build/wine (1.5 GB). That needs x86-64 Linux, micromamba, and Debian's wine, wine64 and
+binutils.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+PROGRAMS = ("wine", "wineserver", "micromamba", "objcopy", "ld")
+
+
+def is_possible() -> bool:
+    return platform.machine() == "x86_64" and sys.platform == "linux" and all(map(shutil.which, PROGRAMS))
+
+
+class WindowsPython:
+    """A Wine prefix with Python in C:\\Python, and the checkout as G:\\. command, environment: with which to run it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.drive_c = folder, folder / "drive_c"
+        self.command = ["wine", r"C:\Python\python.exe"]
+        self.environment = {
+            "WINEPREFIX": str(folder),
+            "WINEDEBUG": "-all",
+            # Wine 8's own ucrtbase lacks functions that NumPy needs. The others would download things, or make menus.
+            "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder.exe=",
+            "LC_ALL": "C.UTF-8",  # the encoding of file names on the Linux side
+            "HF_HUB_ETAG_TIMEOUT": "300",  # Windows has no timeouts above 49 days, as some mirrors ask for
+            "PYTHONPATH": "G:\\",
+            "PYTHONDONTWRITEBYTECODE": "",
+            "PYTHONPYCACHEPREFIX": r"C:\bytecode",
+            "NUMBA_CACHE_DIR": r"C:\kernels",
+        }
+
+    def build(self, packages: Sequence[str]) -> None:
+        """packages: besides requirements.txt. Raises CalledProcessError."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._run("wine", "winecfg", "-v", "win10")
+        (self.folder / "dosdevices/g:").symlink_to(CHECKOUT)
+        python = self.drive_c / "Python"
+        with tempfile.TemporaryDirectory() as temporary:
+            source = ("--platform=win-64", "--override-channels", "--channel=conda-forge")
+            self._run("micromamba", "create", "-qy", "-r", temporary, "-p", python, *source, "python=3.11")
+            self._add_random_bytes(Path(temporary))
+        shutil.rmtree(python / "lib", ignore_errors=True)  # Linux's layout, which would hide Lib
+        wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
+        wanted = ("-r", CHECKOUT / "requirements.txt", "colorama", "tzdata", *packages)  # pip reads markers as on Linux
+        self._run(sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *wanted)
+
+    def start(self) -> None:
+        """Keep Wine's services running until `stop`. Started by a command, they would hold its output open."""
+        self.stop()
+        self._run("wineserver", "--persistent")
+        self._run("wine", "wineboot")
+
+    def stop(self) -> None:
+        """End all processes of this prefix."""
+        for option in ("--kill", "--wait"):
+            subprocess.run(["wineserver", option], env=os.environ | self.environment, check=False)
+
+    def _add_random_bytes(self, scratch: Path) -> None:
+        """Wheels written in Rust import ProcessPrng, which Wine 8 lacks: link a DLL that forwards to RtlGenRandom."""
+        library = self.drive_c / "windows/system32/bcryptprimitives.dll"
+        if not library.exists():
+            exports, filler = scratch / "exports.def", scratch / "filler.o"
+            exports.write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+            self._run("objcopy", "-I", "binary", "-O", "pe-x86-64", "-B", "i386:x86-64", exports, filler)
+            self._run("ld", "-m", "i386pep", "--shared", "--entry=0", "-o", library, exports, filler)
+
+    def _run(self, *words: str | Path) -> None:
+        ours = {name: value for name, value in self.environment.items() if not name.startswith("PYTHON")}
+        subprocess.run(words, env=os.environ | ours, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+
+
+def kept() -> WindowsPython:
+    """The one in build/wine, with the tools for tests; built if it is missing."""
+    python = WindowsPython(CHECKOUT / "build/wine")
+    if not (python.folder / "complete").exists():
+        if not is_possible():
+            sys.exit(f"this needs x86-64 Linux with {', '.join(PROGRAMS)}")
+        print(f"building Python for Windows in {python.folder} ...", file=sys.stderr)
+        shutil.rmtree(python.folder, ignore_errors=True)
+        extras = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+        python.build([*extras["dev"], *extras["board"], *extras["onnx"], "matplotlib"])
+        (python.folder / "complete").touch()
+    return python
+
+
+if __name__ == "__main__":
+    python = kept()
+    sys.exit(subprocess.call([*python.command, *sys.argv[1:]], env=os.environ | python.environment))
