@@ -123,6 +123,7 @@ def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
         raise DataError(
             f"{recipe.name}: each member of this swarm trains on data of its own, and "
             + (f"{data_dir} holds none that are prepared for it" if data_dir else "none are on this machine")
+            + "; name yours with --data-dir"
         )
     local = read_recipe(folder / RECIPE)
     if any(getattr(local, key) != getattr(recipe, key) for key in ("shape", "classes", "dtype", "backbone_sha256")):

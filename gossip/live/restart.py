@@ -29,7 +29,7 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
     options, recipe = as_before(given, past), past.experiment.recipe
     for key in TOLD:
         if (value := getattr(options, key)) and not getattr(given, key):
-            say(f'--{key} {shell.quote(value)} is kept from the last start; --{key} "" removes it')
+            say(f"--{key} {shell.quote(value)} is kept from the last start; --{key}= removes it")
     if not recipe.is_own:
         if given.budget:
             raise SpecError(f"--epsilon: {past.run.path} trains on data that all members get; leave it out")
@@ -104,6 +104,8 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
     if before and Path(options.brought).exists():
         return Own(data=Path(options.brought), label=before["label"], known=before["same_as"], say=say)
     again = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
+    if not Path(options.data_dir).exists():
+        raise SpecError(f"neither {options.brought} nor its prepared copy is on this machine; name the data: {again}")
     say(f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {again}")
     return None
 

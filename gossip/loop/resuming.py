@@ -75,6 +75,8 @@ def _fits(folder: Path, experiment: Experiment, swarm_id: str, describes: Descri
     if swarm is None or not run.node_key.exists() or run.is_finished:
         return False
     own = run.experiment()
+    if not own.model.torch:  # a run of the built-in trainer
+        return False
     if (swarm_id or _unfrozen_in(run) != "0") and describes(own.model.torch):
         experiment = replace(experiment, model=own.model)
     if swarm_id:

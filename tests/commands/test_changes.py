@@ -24,6 +24,7 @@ from click.testing import CliRunner
 import gossip
 from gossip.cli import cli
 from gossip.errors import GossipError
+from gossip.loop import resuming
 from gossip.net.tickets import mint
 from gossip.runs import RunFolder
 from gossip.runs.table_columns import columns_here
@@ -345,3 +346,15 @@ def test_a_restart_from_python(capsys: pytest.CaptureFixture[str]) -> None:
             gossip.begin("garden", **same | {name: value})
     assert call(gossip.begin, "garden", **same | {"folder": None, "time": "1 h"}).experiment.train.time == "1 h"
     assert "train.time; so a new run begins" in capsys.readouterr().err
+
+
+def test_a_run_that_moved_without_its_data_says_how_to_name_them() -> None:
+    shutil.rmtree(start(FOUNDER).data.prepared.folder)
+    Path("garden").rename("moved")
+    with pytest.raises(GossipError, match="name the data: gossip node DATA --run-dir runs"):
+        start("node --run-dir runs/garden")
+
+
+def test_a_users_loop_passes_over_a_run_of_the_built_in_trainer() -> None:
+    experiment = start(FOUNDER).experiment
+    assert not resuming._fits(Path("runs/garden"), experiment, "a swarm", lambda names: bool(names[-1]))
