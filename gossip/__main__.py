@@ -10,6 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
+from gossip.platforms import shell
 from gossip.ui import streams
 from gossip.util.name_clash import refuse_foreign_files
 
@@ -66,6 +67,7 @@ def _run() -> None:
     from gossip.errors import GossipError, cause
 
     try:
+        sys.argv[1:] = shell.as_typed(sys.argv[1:])
         cli.main(prog_name="gossip")
     except OSError as error:
         if not error.filename:

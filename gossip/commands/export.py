@@ -25,7 +25,7 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     The input of a model of a table is "rows", float32[n, columns]: numbers as they are in the table, which the model
     scales itself. The metadata names the columns.
 
-    This needs the onnx package: pip install "gossip-sgd[onnx]"
+    This needs the onnx package. If it is missing, the command says how to install it.
 
     Example: gossip export --onnx runs/mnist-mlp mnist.onnx
     """

@@ -23,6 +23,7 @@ from gossip.data.sources.recognising import is_table
 from gossip.data.sources.source import Oddities, Pictures
 from gossip.data.sources.trees import open_tree
 from gossip.errors import DataError, SpecError, cause
+from gossip.platforms import IS_WINDOWS
 from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.prediction import Prediction
 from gossip.runs.trained_model import TrainedModel, open_model
@@ -171,8 +172,10 @@ def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
     """Write a table that a spreadsheet opens as it is. Raises SpecError."""
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows([*map(_text, row)] for row in rows)
+    # Without a byte order mark, Excel reads the legacy code page.
+    encoding = "utf-8-sig" if IS_WINDOWS and not text.getvalue().isascii() else "utf-8"
     try:
-        write_atomically(out, text.getvalue().encode(errors="replace"), durable=False)
+        write_atomically(out, text.getvalue().encode(encoding, errors="replace"), durable=False)
     except OSError as error:
         raise SpecError(f"{out}: cannot be written ({cause(error)}); choose another file") from error
 

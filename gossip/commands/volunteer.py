@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from gossip.apps.volunteer.settings import Settings
 
 STARTUP_APP, LOG_NAME = "gossip volunteer", "volunteer.log"
+RESTART_S = 60
 
 
 @click.command()
@@ -61,7 +63,8 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     from gossip.apps.volunteer.settings import Settings, kept_settings, state_folder
 
     folder = state_folder()
-    if sys.stdout is None and folder.is_dir():  # started at login on Windows, without a console
+    is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # it has no console
+    if is_startup_app:
         sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
     if is_removed:
         (_remove_startup_app if IS_WINDOWS else _remove)(folder)
@@ -82,8 +85,24 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     source_of(settings.address)  # a mistake in it is told now, and not when the machine is idle
     if is_installed:
         (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
+    elif is_startup_app:
+        _supervise_while_installed(folder)
     else:
         _supervise(settings, folder, as_json)
+
+
+def _supervise_while_installed(folder: Path) -> None:
+    """Start again after a failure, as systemd does on Linux: at login, the network is often not up yet."""
+    from gossip.apps.volunteer.settings import kept_settings
+    from gossip.errors import GossipError
+
+    while True:
+        settings = kept_settings(folder)  # raises after --remove
+        try:
+            return _supervise(settings, folder, as_json=False)
+        except GossipError as error:
+            click.echo(f"{error}; trying again in {RESTART_S} s")
+        time.sleep(RESTART_S)
 
 
 def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:

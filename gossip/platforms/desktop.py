@@ -44,7 +44,8 @@ def reload_time_zone() -> None:
 
 def add_startup_app(name: str, arguments: Sequence[str]) -> None:
     """Have Windows run our Python with these arguments at each login, without a window. Raises OSError."""
-    assert sys.platform == "win32"
+    if sys.platform != "win32":
+        raise OSError("only Windows has startup apps")
     import winreg
 
     command = subprocess.list2cmdline([Path(sys.executable).with_name("pythonw.exe"), *arguments])
@@ -54,7 +55,8 @@ def add_startup_app(name: str, arguments: Sequence[str]) -> None:
 
 def remove_startup_app(name: str) -> bool:
     """Undo `add_startup_app`. False if there was nothing to undo. Raises OSError."""
-    assert sys.platform == "win32"
+    if sys.platform != "win32":
+        raise OSError("only Windows has startup apps")
     import winreg
 
     with winreg.CreateKey(winreg.HKEY_CURRENT_USER, RUN_KEY) as key:

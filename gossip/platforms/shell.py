@@ -39,6 +39,18 @@ def split(command: str) -> list[str]:
     return list(lexer)
 
 
+def as_typed(arguments: list[str]) -> list[str]:
+    r"""Our arguments as the user meant them.
+
+    PowerShell 5 completes a folder as '.\my photos\', and passes it in double quotes. The backslash escapes the closing
+    one, so the folder arrives joined to the arguments after it. This separates them, unless they have quotes too.
+    """
+    found = re.fullmatch(r'([^"]+)"( [^"]*)?', arguments[-1]) if IS_WINDOWS and arguments else None
+    if found and Path(found[1]).is_dir():
+        return [*arguments[:-1], found[1], *(found[2] or "").split()]
+    return arguments
+
+
 def install_extra(extra: str) -> str:
     """How to add optional packages to this installation. Those by uv and pipx have no pip on the search path."""
     wanted = quote(f"gossip-sgd[{extra}]")

@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip.cli import cli
+from gossip.errors import GossipError
 from gossip.platforms import IS_WINDOWS, desktop, shell
 
 on_windows = pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows or Wine")
@@ -87,3 +88,29 @@ def test_a_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeyp
     said = [CliRunner().invoke(cli, ["volunteer", "--remove"]).output.split()[0] for _ in range(2)]
     winreg.DeleteKey(winreg.HKEY_CURRENT_USER, desktop.RUN_KEY)
     assert said == ["removed", "nothing"]
+
+
+def test_a_folder_that_powershell_has_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shell, "IS_WINDOWS", True)
+    assert shell.as_typed(["train", f'{tmp_path}" --nodes 2']) == ["train", str(tmp_path), "--nodes", "2"]
+    assert shell.as_typed(["--label", '12" disc']) == ["--label", '12" disc']
+
+
+def test_a_startup_app_tries_again_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from gossip.apps.volunteer.settings import Settings, forget_settings
+    from gossip.commands import volunteer
+
+    starts = []
+
+    def offline(settings: Settings, folder: Path, as_json: bool) -> None:
+        starts.append(settings.address)
+        if len(starts) == 3:
+            forget_settings(folder)
+        raise GossipError("no network")
+
+    monkeypatch.setattr(volunteer, "_supervise", offline)
+    monkeypatch.setattr(volunteer, "RESTART_S", 0)
+    Settings(address="runs").keep(tmp_path)
+    with pytest.raises(GossipError):
+        volunteer._supervise_while_installed(tmp_path)
+    assert starts == ["runs"] * 3

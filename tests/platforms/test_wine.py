@@ -38,18 +38,37 @@ def windows(tmp_path_factory: pytest.TempPathFactory) -> Iterator[wine.WindowsPy
         shutil.rmtree(python.folder, ignore_errors=True)
 
 
-def run(windows: wine.WindowsPython, *words: str) -> str:
-    """What Python prints with these arguments, in C:\\. It must succeed."""
-    command, environment = [*windows.command, *words], os.environ | windows.environment
-    done = subprocess.run(command, cwd=windows.drive_c, env=environment, input=b"", capture_output=True, check=False)
-    printed = (done.stdout + done.stderr).decode(errors="replace")
-    assert done.returncode == 0, printed
-    return printed
+def start(windows: wine.WindowsPython, *words: str) -> subprocess.Popen[bytes]:
+    """Python with these arguments, in C:\\. Its output becomes the test's.
+
+    Python under Wine needs pipes. Nothing waits for their end, since Wine's own processes may inherit them.
+    """
+    environment, pipe = os.environ | windows.environment | ONE_THREAD, subprocess.PIPE
+    process = subprocess.Popen(
+        [*windows.command, *words],
+        cwd=windows.drive_c,
+        env=environment,
+        stdin=pipe,
+        stdout=pipe,
+        stderr=subprocess.STDOUT,
+        bufsize=0,
+    )
+
+    def copy() -> None:
+        for line in process.stdout:
+            print(line.decode(errors="replace").rstrip())
+
+    threading.Thread(target=copy, daemon=True).start()
+    return process
+
+
+def run(windows: wine.WindowsPython, *words: str) -> None:
+    assert start(windows, *words).wait() == 0, words
 
 
 def test_the_platform_layer(windows: wine.WindowsPython) -> None:
     words = (r"G:\tests\platforms", r"--ignore=G:\tests\platforms\test_wine.py", "-p", "no:cacheprovider")
-    assert " passed" in run(windows, "-m", "pytest", *words)
+    run(windows, "-m", "pytest", *words)
 
 
 def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPython) -> None:
@@ -78,12 +97,7 @@ def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPy
 
         def on_windows(*words: str) -> None:
             paced = (r"G:\tests\system\paced.py", "python", "-m", "gossip", "node", *words, *local, folder.name)
-            environment, pipe = os.environ | windows.environment | ONE_THREAD, subprocess.PIPE
-            node = subprocess.Popen(
-                [*windows.command, *paced], cwd=home, env=environment, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT
-            )
-            threading.Thread(target=lambda: print(node.stdout.read().decode()), daemon=True).start()
-            stack.callback(node.kill)
+            stack.callback(start(windows, *paced).kill)
 
         on_windows("--join", ticket, "Mes photos d'été")
         wait_for("status", lambda event: event["step"] > 300 and event["exchanges"] > 10)
@@ -96,6 +110,7 @@ def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPy
         assert wait_for("restored")["step"] > 0
         trained = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
         wait_for("status", lambda event: event["step"] > trained + 100)
-        assert "everything is saved" in run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
+        run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
+        assert wait_for("finished")["why"] == "stopped by SIGTERM"
         seen = on_linux("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
         assert seen.result(PATIENCE_S)["class"] == "red"

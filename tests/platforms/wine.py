@@ -3,7 +3,7 @@
     python tests/platforms/wine.py -m gossip demo
     python tests/platforms/wine.py -m pytest -n 2        # the tests of `make test`
 
-The first call builds it in build/wine (1.5 GB). That needs x86-64 Linux, micromamba, and Debian's wine, wine64 and
+The first call builds it in .venv/wine (1.5 GB). That needs x86-64 Linux, micromamba, and Debian's wine, wine64 and
 binutils.
 """
 
@@ -40,6 +40,7 @@ class WindowsPython:
             "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder.exe=",
             "LC_ALL": "C.UTF-8",  # the encoding of file names on the Linux side
             "HF_HUB_ETAG_TIMEOUT": "300",  # Windows has no timeouts above 49 days, as some mirrors ask for
+            "KMP_AFFINITY": "disabled",  # PyTorch's OpenMP asks for a call that Wine lacks
             "PYTHONPATH": "G:\\",
             "PYTHONDONTWRITEBYTECODE": "",
             "PYTHONPYCACHEPREFIX": r"C:\bytecode",
@@ -87,8 +88,8 @@ class WindowsPython:
 
 
 def kept() -> WindowsPython:
-    """The one in build/wine, with the tools for tests; built if it is missing."""
-    python = WindowsPython(CHECKOUT / "build/wine")
+    """The one in .venv/wine, with the tools for tests; built if it is missing."""
+    python = WindowsPython(CHECKOUT / ".venv/wine")
     if not (python.folder / "complete").exists():
         if not is_possible():
             sys.exit(f"this needs x86-64 Linux with {', '.join(PROGRAMS)}")

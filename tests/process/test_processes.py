@@ -28,7 +28,9 @@ def test_a_record_means_one_process_and_no_later_one() -> None:
     record, mark = record_of(process.pid), mark_of(process.pid)
     earlier_version = {name: record[name] for name in ("pid", "born")}
     try:
-        assert os.getsid(process.pid) == process.pid  # the end of our terminal does not reach it
+        assert (
+            sys.platform == "win32" or os.getsid(process.pid) == process.pid
+        )  # the end of our terminal does not reach it
         assert pid_in(record) == pid_in(earlier_version) == process.pid and is_alive(process.pid, mark)
         assert pid_in(record | {"born": "1"}) == pid_in(record | {"boot": "another"}) == 0
     finally:
