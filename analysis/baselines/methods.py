@@ -8,9 +8,10 @@ from functools import partial
 
 from baselines.choco import choco
 from baselines.noloco import noloco
-from baselines.packing import FP32, INT8, SIGNS, TOP
+from baselines.packing import FP32, INT4_LZ4, INT8, SIGNS, TOP
 from baselines.pairs import pairs
 from baselines.ring import allreduce, local_sgd
+from baselines.rounds import OUTER
 from baselines.swarm import Life, Method, Node
 
 from gossip.errors import SpecError
@@ -26,6 +27,8 @@ def alone(node: Node) -> Life:
 METHODS: dict[str, Method] = {"none": alone, "allreduce": allreduce}
 PERIODIC: dict[str, Callable[[Node, int], Life]] = {
     "local-sgd-H*": local_sgd,
+    "local-sgd4-H*": partial(local_sgd, packing=INT4_LZ4),
+    "diloco4-H*": partial(local_sgd, packing=INT4_LZ4, outer=OUTER["diloco"]),
     "fp32-pairs-H*": partial(pairs, packing=FP32),
     "fp32-pairs-H*-m": partial(pairs, packing=FP32, with_momentum=True),
     "int8-pairs-H*": partial(pairs, packing=INT8),

@@ -1,4 +1,4 @@
-"""Lossy compression of vectors: 8 bits a number, signs only, or the largest numbers only.
+"""Lossy compression of vectors: 8 or 4 bits a number, signs only, or the largest numbers only.
 
 A packing is a pair of functions. `pack` turns float32[n] into bytes. `unpack` takes the bytes and n, and returns an
 approximation of the vector, float32[n].
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+import lz4.block
 import numpy as np
 from baselines.task import Vector
 from numpy.typing import NDArray
@@ -41,6 +42,21 @@ def _unpack_int8(body: bytes, n: int) -> Vector:
     levels[:n] = np.frombuffer(body, np.int8, offset=peaks.nbytes)
     absmax.dequantise(peaks, levels, x)
     return x[:n]
+
+
+def _pack_int4(x: Vector) -> bytes:
+    """The step of each block, float32, then two numbers in a byte: the block size and precision of gossip's offers."""
+    blocks = np.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+    steps = np.abs(blocks).max(1, keepdims=True) / np.float32(7)
+    levels = (np.rint(blocks / np.maximum(steps, 1e-30)) + 8).astype(np.uint8).ravel()
+    return steps.tobytes() + (levels[::2] << 4 | levels[1::2]).tobytes()
+
+
+def _unpack_int4(body: bytes, n: int) -> Vector:
+    steps = np.frombuffer(body, np.float32, -(-n // BLOCK))
+    pairs = np.frombuffer(body, np.uint8, offset=steps.nbytes)
+    levels = np.stack([pairs >> 4, pairs & 15], axis=1).view(np.int8) - 8
+    return (levels.reshape(-1, BLOCK) * steps[:, None]).ravel()[:n]
 
 
 def _pack_signs(x: Vector) -> bytes:
@@ -89,5 +105,9 @@ def _largest(x: Vector, count: int) -> NDArray[np.int64]:
 
 FP32 = Packing(lambda x: x.tobytes(), lambda body, n: np.frombuffer(body, np.float32, n))
 INT8 = Packing(_pack_int8, _unpack_int8)
+INT4 = Packing(_pack_int4, _unpack_int4)
+INT4_LZ4 = Packing(
+    lambda x: lz4.block.compress(_pack_int4(x)), lambda body, n: _unpack_int4(lz4.block.decompress(body), n)
+)
 SIGNS = Packing(_pack_signs, _unpack_signs)
 TOP = Packing(_pack_top, _unpack_top)

@@ -7,6 +7,8 @@ sends 2 (n - 1) / n of a vector, however many nodes there are.
 from __future__ import annotations
 
 import numpy as np
+from baselines.packing import Packing
+from baselines.rounds import OUTER, Outer
 from baselines.swarm import Life, Node
 from baselines.task import Vector
 
@@ -26,6 +28,22 @@ def ring_mean(node: Node, vector: Vector) -> Life:
     vector /= node.count
 
 
+def packed_mean(node: Node, vector: Vector, packing: Packing) -> Life:
+    """As `ring_mean`, with as many numbers sent. Each node averages one piece, so a number is rounded only twice."""
+    pieces = np.array_split(vector, node.count)
+    own, others = pieces[node.number], [peer for peer in range(node.count) if peer != node.number]
+    for peer in others:
+        node.mailbox.send(peer, packing.pack(pieces[peer]))
+    for peer in others:
+        own += packing.unpack((yield from node.mailbox.receive(peer)), own.size)
+    mean = packing.pack(own / node.count)
+    own[:] = packing.unpack(mean, own.size)
+    for peer in others:
+        node.mailbox.send(peer, mean)
+    for peer in others:
+        pieces[peer][:] = packing.unpack((yield from node.mailbox.receive(peer)), pieces[peer].size)
+
+
 def allreduce(node: Node) -> Life:
     """Gradients are averaged in every step: one model, trained with one batch as large as those of all nodes."""
     learner = node.learner
@@ -36,11 +54,15 @@ def allreduce(node: Node) -> Life:
         learner.apply_gradient()
 
 
-def local_sgd(node: Node, every_steps: int) -> Life:
-    """Models are averaged every few steps (Stich 2019, arXiv 1805.09767); momentum stays each node's own."""
-    learner = node.learner
+def local_sgd(
+    node: Node, every_steps: int, packing: Packing | None = None, outer: tuple[float, float] = OUTER["local"]
+) -> Life:
+    """Local SGD or DiLoCo (see rounds.py), in float32 unless there is a packing. Momentum stays each node's own."""
+    learner, common = node.learner, Outer(node.learner.x, *outer)
     while not learner.is_done:
         yield node.step_s
         learner.step()
         if learner.is_exchange_due(every_steps):
-            yield from ring_mean(node, learner.x)
+            update = learner.x - common.x
+            yield from packed_mean(node, update, packing) if packing else ring_mean(node, update)
+            learner.x[:] = common.step(update)
