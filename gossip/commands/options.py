@@ -88,7 +88,7 @@ def listener(host: str, port: int) -> socket.socket:
 
 def warm_up(title: str) -> None:
     """Compile the kernels or load them from disk, and show the progress. title: of the console."""
-    from gossip.deploy.compiling import compile_kernels
+    from gossip.training.warmup import compile_kernels
     from gossip.ui.console import SwarmConsole
 
     compile_kernels(SwarmConsole(title).on_warm_up)

@@ -20,10 +20,9 @@ def warmup(is_helper: bool) -> None:
     """
     import time
 
-    from gossip.deploy.compiling import compile_kernels
     from gossip.kernels import step
     from gossip.kernels.compiling import kept_in
-    from gossip.training.warmup import help_compiling
+    from gossip.training.warmup import compile_kernels, help_compiling
     from gossip.ui.console import SwarmConsole
 
     if is_helper:

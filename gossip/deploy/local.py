@@ -159,7 +159,7 @@ class Launcher:
 
     def prepare(self) -> None:
         """Load the data into its cache and compile the kernels, once for all nodes, before the first one starts."""
-        from gossip.deploy.compiling import compile_kernels
+        from gossip.training.warmup import compile_kernels
 
         compile_kernels(self.console.on_warm_up, meanwhile=self._load_data)
         self.console.say(f"kernels ready ({time.perf_counter() - self._data_ready_at:.1f} s)")

@@ -1,6 +1,6 @@
 """Blocks, the units of an exchange: BLOCK consecutive coordinates of a flat float32 vector, padded with zeros.
 
-At equal bytes, exchanging the single parameters that moved most gives no better models (analysis/RESULTS.md).
+At equal bytes, exchanging the single parameters that moved most gives no better models.
 """
 
 from __future__ import annotations

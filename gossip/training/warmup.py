@@ -7,13 +7,9 @@ time.
 
 from __future__ import annotations
 
-import selectors
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
-from typing import IO, cast
 
 import numpy as np
 
@@ -25,31 +21,32 @@ from gossip.kernels.denormals import flush_denormals
 from gossip.mixing import mixer
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
-from gossip.platforms.limits import available_cores, available_memory
-from gossip.platforms.pipes import PipeReader
-from gossip.platforms.processes import spawn
+from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 
-OnStep = Callable[[int, int, str], object]
-
-HELPER_BYTES = 500e6  # memory that a helper takes while it compiles
-HELPERS_MAX = 8  # more would only wait for the longest steps
 LINKING = ("a step", "a shared step", "an evaluation")  # call `shared` kernels, which have to be compiled before
 CALLED_BY_SHARED = ("fetch",)  # `shared` kernels that others of them call: without them, LLVM ends the process
 
 
 def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
     """Run all steps. on_step(steps done, total, name of the next) is called before each step, and at the end."""
-    steps = list(_steps())
-    helpers = min(available_cores(), int(available_memory() / HELPER_BYTES), HELPERS_MAX)
-    has_help = helpers > 1 and not is_kept()
-    if has_help:
-        _compile_with(helpers, [name for name, _ in steps], on_step)
+    if is_kept():
+        _run_steps(on_step)
+    else:
+        compile_kernels(on_step)
+
+
+def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: None) -> None:
+    """As `warm_up`, but helpers compile whatever the disk cache lacks, however little, while `meanwhile` runs."""
+    count = helper_count()
+    with Helpers(count, missing() if count else ()) as helpers:
+        meanwhile()
+        helpers.wait(on_step)
+    if helpers.total:
         say_what_it_costs()
-    for done, (name, work) in enumerate(steps):
-        if not has_help:
-            on_step(done, len(steps), name)
-        work()
-    on_step(len(steps), len(steps), "")
+        _run_steps(lambda done, total, name: None)
+        on_step(helpers.total, helpers.total, "")
+    else:
+        _run_steps(on_step)
 
 
 def help_compiling() -> None:
@@ -65,41 +62,12 @@ def help_compiling() -> None:
         print(f"{name}\n", end="", flush=True)  # in one write
 
 
-def _compile_with(count: int, names: list[str], on_step: OnStep) -> None:
-    """Let `count` helpers fill the disk cache. A step at which a helper fails is left to this process."""
-    waiting, shared = list(names), set(steps_to_link())
-    busy: dict[subprocess.Popen[bytes], str] = {}
-    with ExitStack() as stack:
-        idle = [stack.enter_context(start_helper()) for _ in range(count)]
-        selector = stack.enter_context(selectors.DefaultSelector())
-        for helper in idle:
-            stack.callback(helper.kill)
-            output = stack.enter_context(closing(PipeReader(cast(IO[bytes], helper.stdout).fileno())))
-            selector.register(output, selectors.EVENT_READ, helper)
-        on_step(0, len(names), names[0])
-        while busy or (idle and waiting):
-            while idle and (name := next((n for n in waiting if n not in LINKING or not shared), "")):
-                helper = idle.pop()
-                waiting.remove(name)
-                busy[helper] = name
-                with suppress(OSError):  # the helper has ended: the end of its output is noticed below
-                    cast(IO[bytes], helper.stdin).write(f"{name}\n".encode())
-            for key, _ in selector.select():
-                helper = key.data
-                shared.discard(busy.pop(helper))
-                if cast(PipeReader, key.fileobj).read():
-                    idle.append(helper)
-                else:
-                    selector.unregister(key.fileobj)
-                if left := [*busy.values(), *waiting]:
-                    on_step(len(names) - len(left), len(names), left[0])
-
-
-def start_helper() -> subprocess.Popen[bytes]:
-    """A process that runs `help_compiling`."""
-    command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
-    pipe = subprocess.PIPE
-    return spawn(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)
+def _run_steps(on_step: OnStep) -> None:
+    steps = list(_steps())
+    for done, (name, work) in enumerate(steps):
+        on_step(done, len(steps), name)
+        work()
+    on_step(len(steps), len(steps), "")
 
 
 def _steps() -> Iterator[tuple[str, Callable[[], object]]]:

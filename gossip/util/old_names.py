@@ -33,6 +33,7 @@ MOVED = {
     "gossip.data.prepare": "gossip.data.sources.preparing",
     "gossip.data.whole_files": "gossip.util.atomic_files",
     "gossip.demo": "gossip.commands.demo",
+    "gossip.deploy.compiling": "gossip.training.warmup",
     "gossip.deploy.estimate": "gossip.deploy.planning.estimate",
     "gossip.deploy.forecast": "gossip.deploy.planning.forecast",
     "gossip.deploy.job_peers": "gossip.deploy.queued_swarm",

@@ -63,9 +63,9 @@ class Listener(event.Listener):
     def on_end(self, event): pass
 from gossip.kernels.compiling import is_kept
 from gossip.training.warmup import warm_up
-from gossip.training import warmup
-helpers, start = [], warmup.start_helper
-warmup.start_helper = lambda: helpers.append(start()) or helpers[-1]
+from gossip.training import helper_pool
+helpers, start = [], helper_pool.start_helper
+helper_pool.start_helper = lambda: helpers.append(start()) or helpers[-1]
 assert not is_kept()
 with event.install_listener("numba:compile", Listener()):
     warm_up(lambda done, total, name: seen.append((done, total)))

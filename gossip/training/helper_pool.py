@@ -8,17 +8,21 @@ what a helper could not.
 from __future__ import annotations
 
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import IO, Any, cast
 
 from gossip.kernels import absmax, augment, denormals, optimizer, step
-from gossip.kernels.cache_folder import say_what_it_costs
 from gossip.kernels.compiling import has_machine_code, steps_missing
 from gossip.platforms.limits import available_cores, available_memory
-from gossip.training.warmup import HELPER_BYTES, HELPERS_MAX, OnStep, start_helper, warm_up
+from gossip.platforms.processes import spawn
 
+OnStep = Callable[[int, int, str], object]
+
+HELPER_BYTES = 500e6  # memory that a helper takes while it compiles
+HELPERS_MAX = 8  # more would only wait for the longest steps
 # Steps of `warm_up` behind those of the `shared` kernels, and the kernel that each compiles last.
 LAST: dict[str, Any] = {
     "a step": step.loss_and_grad,
@@ -63,14 +67,15 @@ class Helpers:
                 pass
 
     def wait(self, on_step: OnStep) -> None:
-        """Return once all is compiled, or no helper is left. on_step: as for `warm_up`."""
-        told = -1
-        with self._changed:
-            while self._feeding and (left := [*self._busy, *self._waiting]):
-                if (done := self.total - len(left)) > told:
-                    on_step(done, self.total, left[0])
-                    told = done
-                self._changed.wait()
+        """Return once all is compiled, or no helper is left. on_step: as for `warm_up`, without its last call."""
+        for done in range(self.total):
+            with self._changed:
+                left = [*self._busy, *self._waiting]
+                on_step(done, self.total, left[0] if left else "")
+                while self.total - len(self._busy) - len(self._waiting) <= done:
+                    if not self._feeding:
+                        return
+                    self._changed.wait()
 
     def _feed(self, process: subprocess.Popen[bytes]) -> None:
         """Give one helper step after step. One at which it fails is left to `warm_up`."""
@@ -109,12 +114,14 @@ def missing() -> list[str]:
     return [*steps_missing(), *(name for name, kernel in LAST.items() if not has_machine_code(kernel))]
 
 
-def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """Compile whatever the disk cache lacks while `meanwhile` runs, and load all kernels. on_step: as for `warm_up`."""
+def helper_count() -> int:
+    """How many helpers the cores and the memory allow. 0 instead of 1: the caller itself is as quick as one helper."""
     count = min(available_cores(), int(available_memory() / HELPER_BYTES), HELPERS_MAX)
-    with Helpers(count, missing() if count > 1 else ()) as helpers:  # a single one would not be quicker than we are
-        meanwhile()
-        helpers.wait(on_step)
-    if helpers.total:
-        say_what_it_costs()
-    warm_up(on_step)
+    return count if count > 1 else 0
+
+
+def start_helper() -> subprocess.Popen[bytes]:
+    """A process that runs `help_compiling`."""
+    command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
+    pipe = subprocess.PIPE
+    return spawn(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip.deploy import compiling
 from gossip.kernels.compiling import kernel
+from gossip.training import helper_pool
 from gossip.training.warmup import warm_up
 
 # Notes when each step begins and ends; "bad" ends the helper.
@@ -37,20 +37,22 @@ def play(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[
         words, pipe = [sys.executable, "-c", HELPER, str(story)], subprocess.PIPE
         return subprocess.Popen(words, stdin=pipe, stdout=pipe, bufsize=0)
 
-    with compiling.Helpers(helpers, steps, start) as found:
+    with helper_pool.Helpers(helpers, steps, start) as found:
         found.wait(lambda done, total, name: told.append(done))
     return story.read_text().splitlines(), told
 
 
 def test_a_step_begins_once_all_that_it_links_is_compiled(tmp_path: Path) -> None:
     """And what contains its functions comes after it: three helpers once compiled the same ones side by side."""
-    story, told = play(tmp_path, [*SHARED, *compiling.LAST], helpers=3)
+    story, told = play(tmp_path, [*SHARED, *helper_pool.LAST], helpers=3)
     at = story.index("begin a step")
     assert all(f"end {name}" in story[:at] for name in SHARED)
     done = story.index("end a step")
-    assert all(f"begin {name}" in story[done:] for name in compiling.AFTER_A_STEP)
-    assert sorted(story) == sorted(f"{what} {name}" for what in ("begin", "end") for name in (*SHARED, *compiling.LAST))
-    assert told == sorted(set(told)), "progress only grows; how much of it the caller sees depends on the scheduler"
+    assert all(f"begin {name}" in story[done:] for name in helper_pool.AFTER_A_STEP)
+    assert sorted(story) == sorted(
+        f"{what} {name}" for what in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
+    )
+    assert told == list(range(len(SHARED) + len(helper_pool.LAST))), "each count once, at any speed"
 
 
 def test_a_helper_that_fails_holds_nobody_up(tmp_path: Path) -> None:
@@ -66,8 +68,8 @@ def test_what_is_in_the_cache_is_not_compiled_again() -> None:
     warm_up()
     names: list[str] = []
     warm_up(lambda done, total, name: names.append(name))
-    assert compiling.missing() == []
-    assert set(compiling.LAST) <= set(names)
+    assert helper_pool.missing() == []
+    assert set(helper_pool.LAST) <= set(names)
 
 
 def test_a_kernel_counts_as_kept_once_it_is_compiled_for_any_numbers() -> None:
@@ -77,6 +79,6 @@ def test_a_kernel_counts_as_kept_once_it_is_compiled_for_any_numbers() -> None:
         return x + y
 
     one = kernel(added)
-    assert not compiling.has_machine_code(kernel(lambda x: x))
+    assert not helper_pool.has_machine_code(kernel(lambda x: x))
     one(np.float32(1), np.float32(2))
-    assert compiling.has_machine_code(one)
+    assert helper_pool.has_machine_code(one)
