@@ -1,4 +1,4 @@
-# A meeting point, from the image that deploy/Containerfile makes: docs/meet.md
+# A meeting point, from the image that deploy/Containerfile makes: docs/nodes.md
 name: gossip-meet
 
 services:

@@ -1,4 +1,4 @@
-# A swarm on this machine, from the image that deploy/Containerfile makes: docs/containers.md
+# A swarm on this machine, from the image that deploy/Containerfile makes: docs/clusters.md
 name: gossip
 
 x-node: &node

@@ -1,4 +1,4 @@
-# A swarm on machines that SkyPilot rents. Call sky from the checkout's folder: docs/containers.md
+# A swarm on machines that SkyPilot rents. Call sky from the checkout's folder: docs/clusters.md
 name: gossip
 workdir: .
 num_nodes: 4

@@ -82,10 +82,10 @@ def test_a_deployment_that_never_was(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "lab, other; say which with --name" in CliRunner().invoke(deploy, ["down"]).output
 
 
-@pytest.mark.parametrize("page", ["deploy", "rent", "clusters"])
-def test_the_manuals_hostfiles_are_good(page: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("clusters", 1), ("clusters", 2)])
+def test_the_manuals_hostfiles_are_good(page: str, block: int, tmp_path: Path) -> None:
     """People copy them as a whole."""
-    text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[1].partition("```")[0]
+    text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[block].partition("```")[0]
     state, hosts = StateFolder(tmp_path, "lab"), parse_hostfile(text, page)
     state.path.mkdir()
     assert state.planned(state.owned(EXPERIMENT), Options(), hosts).hosts == hosts
