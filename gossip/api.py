@@ -53,14 +53,14 @@ Source = str | Path | Mapping[str, Any] | Experiment | Images
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run that is over. result: everything it came to, as `--json` prints it."""
+    """A finished run. folder: where its files are. result: all its figures, as `--json` prints it."""
 
     folder: Path
     result: dict[str, Any] = field(repr=False)
 
     @property
     def accuracy(self) -> float | None:
-        """Of `folder`'s model, on all held-out samples, 0 to 1; None where nothing was really trained.
+        """The saved model's accuracy on all held-out samples, 0 to 1; None where nothing was really trained.
 
         Where members have data of their own, `result["untested"]` names the classes that it leaves out.
         """
@@ -81,14 +81,14 @@ class Run:
 
     @property
     def nodes(self) -> list[dict[str, Any]]:
-        """A record for each: id, end, steps, samples, accuracy, bytes_sent, bytes_received, exchanges ..."""
+        """A record for each node: id, end, steps, samples, accuracy, bytes_sent, bytes_received, exchanges ..."""
         return self.result["nodes"]
 
     def curves(self) -> list[dict[str, Any]]:
         """A record for each evaluation of a node on held-out samples, in order of time.
 
-        node; seconds since the first node began to train; samples, by the whole swarm; bytes_sent, by this node;
-        accuracy, 0 to 1.
+        Its keys are `node`, `seconds` since the first node began to train, `samples` of the whole swarm, `bytes_sent`
+        by this node, and `accuracy`, 0 to 1.
         """
         nodes = RunFolder(self.folder).history().nodes.values()
         began_at = min((node.joined_at for node in nodes if node.joined_at is not None), default=0.0)
@@ -107,7 +107,7 @@ class Run:
     def moments(self) -> list[dict[str, Any]]:
         """A record each time all living nodes have been evaluated anew: one curve for the whole swarm.
 
-        seconds of training; samples and bytes_sent, by all nodes; accuracy_mean and accuracy_min of the nodes, 0 to 1.
+        Its keys are `seconds` of training, `samples` and `bytes_sent` of all nodes, `accuracy_mean` and `accuracy_min`.
         """
         return [moment._asdict() for moment in moments_of(read_events(RunFolder(self.folder).events))]
 
@@ -115,14 +115,14 @@ class Run:
 def experiment(
     source: Source, changes: Mapping[str, Any] | Images | None = None, *, nodes: int = 4, backbone: str = ""
 ) -> Experiment:
-    """What to train. source: the name of an experiment that gossip comes with, a file, or the file's values in Python.
+    """Check an experiment without training it. source: a shipped experiment's name, a file, or a dictionary of keys.
 
     Or data of your own: a path that `gossip train` takes, an array of n images, or a list of picture files, PIL images
     or arrays of any sizes; their labels follow as the second argument, or both come as a pair. Or a DataFrame; if it
     has a column of labels, they need not follow. It is prepared in gossip's cache, and the settings are chosen for it.
     A structured array and a list of named rows are read like a DataFrame. A text after a path is its `--label`.
 
-    changes: values that win over those, by key: {"train.samples": 100_000}. nodes: how many shards data of your own is
+    changes: values to override, by key: `{"train.samples": 100_000}`. nodes: how many shards data of your own is
     split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
     "none"; unless given, photos of your own get one. Raises GossipError.
 
@@ -171,8 +171,8 @@ def train(
     """Train on this machine, a process for each node. source, changes: as for `experiment`, or images and labels.
 
     backbone: as for `experiment`. folder: where to keep the run, runs/NAME unless given. data_dir: a folder that holds
-    the data files. alone_steps: train each shard by itself too, for so many steps at most, to see what the swarm is
-    worth. on_progress: called about once a second, and at the end. Raises GossipError: nodes could not start, or none
+    the data files. alone_steps: train each shard by itself too, for so many steps at most, to compare with the
+    swarm. on_progress: called about once a second, and at the end. Raises GossipError: nodes could not start, or none
     finished.
     """
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
@@ -202,8 +202,8 @@ def begin(
 ) -> Run:
     """Begin a swarm whose members train on data of their own, and take part until it is over.
 
-    data, labels: images or rows, and what they are; or the path of a folder or table. They stay on this machine.
-    on_ticket: called with the ticket that others `join` with. classes: that they may bring, beside those in the data.
+    data, labels: images or rows, and their classes; or the path of a folder or table. They stay on this machine.
+    on_ticket: called with the ticket that others `join` with. classes: further classes that they may bring.
     time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
     backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%"; with a
     backbone, as features.
@@ -237,8 +237,8 @@ def join(
     """Join a swarm whose members train on data of their own, with yours, and take part until it is over.
 
     same_as: which of the swarm's classes one of yours is, {"kitten": "cat"}, where the names do not tell; "" for none.
-    backbone: a folder with the weights of the swarm's. listen: at any free port unless given. Everything else: as for
-    `begin`.
+    backbone: a folder with the weights of the swarm's backbone. listen: at any free port unless given.
+    Everything else: as for `begin`.
     """
     own = replace(_own(data, labels), answers=same_as or {}, backbone=backbone)
     options = NodeOptions(ticket=ticket, own=own, share=share, listen=listen, **router_options(meet, open_port))
@@ -264,14 +264,14 @@ def simulate(
     on_progress: OnProgress | None = None,
     **figures: Any,
 ) -> Run:
-    """The same in virtual time: the nodes that ship, real training, modelled lines and clocks.
+    """Train a swarm in virtual time: real nodes and real training, with a simulated network and clocks.
 
-    preset: lan, wan, home or hostile; `figures` win over single ones of it: delay_s=0.08, loss=0.05, speed_spread=10
+    preset: lan, wan, home or hostile. figures: override its single values: delay_s=0.08, loss=0.05, speed_spread=10
     (`gossip.Conditions` has them all). step_s: what a training step takes; the reference machine's unless given.
-    time_s: of the world, at most. workload: real, quadratic (costs next to nothing) or none (nodes only talk).
+    time_s: limits the virtual time. workload: real, quadratic (costs next to nothing) or none (nodes only talk).
     together: all begin at once, instead of joining. bad: "3:flip" makes three nodes spoil the models of the others
     (docs/simulate.md), whose accuracies count. rule: a `gossip.rule.Rule`, the update rule and codec of all nodes.
-    Everything else: as for `train`. The same seed, the same run.
+    Everything else: as for `train`. The same seed gives the same run.
     """
     conditions, tuning = _conditions(preset, figures), _tuning(rule)
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
@@ -296,7 +296,7 @@ def simulate(
 
 
 def open_run(folder: str | Path) -> Run:
-    """A run of an earlier day, by its folder or its name under runs/. Raises GossipError where it is not over."""
+    """Open a finished run by its folder or its name under runs/. Raises GossipError where it is not over."""
     run = RunFolder.open(folder)
     result = run.notes().get("result")
     if not isinstance(result, dict) or "nodes" not in result:
@@ -307,12 +307,12 @@ def open_run(folder: str | Path) -> Run:
 
 
 def load_model(name: str | Path) -> TrainedModel:
-    """By a run's folder, its name under runs/, or a model.safetensors from anywhere. Raises SpecError."""
+    """Load a model from a run's folder, its name under runs/, or any model.safetensors. Raises SpecError."""
     return open_model(name)
 
 
 def connect(where: str | Path, owner_key: str | Path | None = None) -> Swarm:
-    """A swarm that runs, wherever its nodes are. Use it as a context manager.
+    """Connect to a running swarm. Use the result as a context manager.
 
     where: a run's folder on this machine, HOST:PORT of a member, or a ticket. owner_key: the owner's key file, to pause
     it and so on; the run folder's unless given. Raises GossipError where nobody answers.
@@ -321,7 +321,7 @@ def connect(where: str | Path, owner_key: str | Path | None = None) -> Swarm:
 
 
 class Swarm:
-    """A visit to a running swarm. What it is told every living node knows within seconds."""
+    """A connection to a running swarm, made by `connect`. Commands reach every living node within seconds."""
 
     def __init__(self, where: str, owner_key: Path | None) -> None:
         self._found, self._owner_key = find_swarm(where), owner_key
@@ -349,7 +349,7 @@ class Swarm:
         return self._client
 
     def status(self) -> dict[str, Any]:
-        """Now, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
+        """The current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
         self._connected.refresh()
         self._connected.collect_names()
         return report_now(self._connected, names_in(self._found.run))
@@ -359,23 +359,23 @@ class Swarm:
         return self.status()["nodes"]
 
     def pause(self) -> Told:
-        """Nobody steps; all go on answering."""
+        """Pause training on all nodes. They stay connected."""
         return self._tell("pause")
 
     def resume(self) -> Told:
-        """Everybody steps on."""
+        """Resume training after a pause."""
         return self._tell("resume")
 
     def stop(self) -> Told:
-        """End the run for good: all agree, save and leave."""
+        """End the run for good: all nodes average their models, save and leave."""
         return self._tell("stop")
 
     def set_learning_rate(self, peak: float) -> Told:
-        """From now on."""
+        """Set the peak learning rate for the rest of the run."""
         return self._tell("set lr", str(peak))
 
     def set_samples(self, samples: int) -> Told:
-        """What the whole run takes."""
+        """Set the length of the run, in samples of the whole swarm."""
         return self._tell("set samples", str(samples))
 
     def ban(self, member: str) -> Told:

@@ -1,6 +1,11 @@
 """The sections of an experiment file: keys, types, ranges and defaults.
 
-Rules that span several sections, and the texts of errors, are in gossip.spec.experiment.
+Rules that span several sections, and the texts of errors, are in gossip.spec.experiment. A `description` is what an
+error says was expected. `make reference` joins it with the key's line in a docstring. These keys precede all sections:
+
+name: The name of the run and of its folder.
+seed: The random seed of the initial model, the shards and all other random choices.
+owner: The public key of the owner, who can pause and stop the swarm, and ban members.
 """
 
 from __future__ import annotations
@@ -20,7 +25,14 @@ from gossip.spec.units import bytes_per_s_of, seconds_of
 
 
 class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Which data set, and how it is split into shards."""
+    """Which data set, and how it is split into shards.
+
+    recipe: The data set: `glyphs`, `mnist`, `cifar10-jpg`, or prepared data of your own.
+    partition: How samples are divided into shards: at random, with uneven shares of the classes, or k classes each.
+    shards: The number of shards. Start at least as many nodes, or some shards are never used.
+    sample: Trains on a part of the data, in which each class keeps its share.
+    share: The part of all data that every node trains on besides its own shard. It helps with non-IID shards.
+    """
 
     recipe: Annotated[str, Meta(min_length=1, description="a recipe's name or the path of its .toml")] = "glyphs"
     partition: Annotated[
@@ -34,7 +46,17 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class ModelSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The network: a preset's name, or its layers in order."""
+    """The network: a preset's name, or its layers in order.
+
+    preset: A network that comes with gossip. Give either this or `layers`.
+    layers: The network's layers, from the input to the classes.
+    backbone: Turns photos into features: `dinov2-small`, `mobilenetv3-large`, or a folder with the weights of one.
+    backbone_sha256: Ensures that all nodes use the same backbone.
+    init: A trained model, relative to this file. Layers of the same size are copied, and the others start at random.
+    init_sha256: Ensures that all nodes start from the same model.
+    freeze: The parts of the model that are neither trained nor sent.
+    torch: Describes a model that a user's own loop trains.
+    """
 
     preset: Annotated[str, Meta(description="a preset's name, such as mlp or lenet")] = ""
     layers: Annotated[
@@ -61,7 +83,26 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Local SGD on every node, and the criteria that end the run: it ends as soon as one of them holds."""
+    """Local SGD on every node, and the criteria that end the run: it ends as soon as one of them holds.
+
+    samples: The length of the run.
+    time: The time limit. Time in which no node trains, as after Ctrl-Z, does not count.
+    target_accuracy: Ends the run when a majority of the nodes have reached this accuracy.
+    plateau: Ends the run at once when a majority of the nodes stop improving. A full run has up to 40 evaluations.
+    early_stop_after: Early stopping that lowers the learning rate first, and works with non-IID data too.
+    steps_per_s: Slows the built-in trainer down, so that exchanges keep up with a tiny model.
+    batch: The number of samples in a step. With `"auto"`, each node chooses it by its speed.
+    optimizer: The optimizer of each node's local steps.
+    learning_rate: The peak learning rate, between a linear warm-up and a cosine decay over the swarm's progress.
+    scaling: Whether more members raise the learning rate, so that the swarm finishes sooner.
+    momentum: The momentum coefficient of `sgd`, `nesterov` and `muon`.
+    weight_decay: How strongly each step pulls the weights towards zero.
+    clip: Gradient clipping: a longer gradient is scaled down to this norm.
+    label_smoothing: Softens the targets of the loss, against overconfidence.
+    class_weights: How samples are drawn. `"auto"` balances classes only on a member whose own data are skewed.
+    augment: Random changes to each training image.
+    warmup: The length of the learning rate's linear warm-up.
+    """
 
     samples: Annotated[
         int, Meta(ge=1, le=10**15, description="a whole number from 1: samples the whole swarm trains on")
@@ -111,7 +152,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     class_weights: Annotated[
         Literal["auto", "balanced", "none"],
         Meta(description='"balanced" to train on all classes equally often, "none", or "auto"'),
-    ] = "auto"  # balanced on a member whose own data are skewed; none where all members have one data set
+    ] = "auto"
     augment: Annotated[
         tuple[str, ...], Meta(max_length=8, description=f"{AUGMENT_EXPECTED}; [] for images as they are")
     ] = ()
@@ -157,7 +198,15 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How often, how much of the model and how exactly two nodes average."""
+    """How often, how much of the model and how exactly two nodes average.
+
+    method: The quantization of exchanged values. `"auto"` means 4 bits.
+    every_steps: The period between exchanges. With `"auto"`, each node follows the update rule and its measured costs.
+    blocks: The size of an exchange. With `"auto"`, each node chooses it together with the period.
+    momentum: `"auto"` averages projections of the momentum, or the second moments of `adamw`; `"off"` neither.
+        `"on"` averages each offered block's momentum instead, at 2 bits. So does `"auto"` with `scaling = "members"`,
+        while exchanges are at most 4 steps apart.
+    """
 
     method: Annotated[
         Literal["auto", "3-bit", "4-bit", "8-bit"],
@@ -197,9 +246,17 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Settings of one machine. They are never hashed and never sent.
+    """Settings of one machine. They are never hashed and never sent. A command's options override them.
 
-    A command settles them once, with its options. Everybody below it reads them here.
+    listen: Where the first node accepts connections; `0.0.0.0` includes IPv6. Others use a free port, or `--listen`.
+    advertise: The addresses at which others reach this node, if they differ from `listen`.
+    data_dir: Where gossip looks for the data set first.
+    data_memory: Limits the chunks of data that this node keeps in memory.
+    data_disk: Limits the chunks of data that this node stores. A chunk that no other member has is never deleted.
+    upload: Caps the bandwidth of this node's uploads.
+    backup: A folder gets the model and the newest checkpoint. A command, like `rclone copy {file} remote:`, the model.
+    threads: The number of training threads.
+    checkpoint_every_s: How often the node saves its state. A crash loses about this much training at most.
     """
 
     listen: Annotated[str, Meta(description=ENDPOINT_EXPECTED)] = "tcp://0.0.0.0:7700"
