@@ -53,22 +53,29 @@ class DownloadError(DataError):
 class Part:
     """The part of a file that has arrived, in memory and in a file on disk, so that a later process can resume.
 
-    It is in memory only where the file cannot be written, or while another process downloads into it.
+    The file is made when the first bytes arrive. The part is in memory only where the file cannot be written, or while
+    another process downloads into it.
     """
 
     def __init__(self, path: Path) -> None:
         self.content = bytearray()
         self._path = path
         self._file: BinaryIO | None = None
-        self._made = [folder for folder in path.parents if not folder.exists()]  # innermost first
+        self._made: list[Path] = []  # innermost first
+        if os.path.exists(path):  # noqa: PTH110 - Path.exists raises for a folder that cannot be read
+            self._open()
+        if self._file:
+            self._file.seek(0)
+            self.content += self._file.read()
+
+    def _open(self) -> None:
         with suppress(OSError):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            file = os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_APPEND), "a+b", buffering=0)
+            self._made = [folder for folder in self._path.parents if not folder.exists()]
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            file = os.fdopen(open_descriptor(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND), "a+b", buffering=0)
             try:
                 if not lock_file(file.fileno()):
                     raise OSError("no locks")
-                file.seek(0)
-                self.content += file.read()
                 self._file = file
             except OSError:
                 file.close()
@@ -78,6 +85,9 @@ class Part:
         return self._file is not None
 
     def append(self, chunk: bytes) -> None:
+        if not self.content and not self._file:
+            self._open()
+            self.clear()  # of what another process has left meanwhile
         self.content += chunk
         try:
             if self._file and self._file.write(chunk) != len(chunk):
