@@ -10,30 +10,27 @@ gave the very same run, so the heuristic never acted.
 
 --set NAME=VALUE compares other thresholds with the shipped ones instead, by their names in gossip/sim/tuning.py. With
 --keep, finished runs are added to that file and are not run again; delete it after changing the code.
-analysis/bench/rule_ablation.py does the same for the update rule.
+`analysis/run.py rule-ablation` does the same for the update rule.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import as_completed
 from dataclasses import dataclass
 from math import inf
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from attacks import NOBODY, Swarm, play
 from bytes_to_accuracy import MODELS, STEP_S
+from script import ArgumentParser, Option, main_of, pool
 
 from gossip.errors import GossipError
-from gossip.platforms.limits import available_cores
 from gossip.sim.tuning import SHIPPED
-from gossip.training.warmup import warm_up
 from gossip.util.overrides import parse_overrides, with_overrides
 
 NON_IID = "dirichlet(0.3)"
@@ -130,16 +127,21 @@ def figures_of(run: Run) -> dict[str, float]:
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
     one, tuning = SCENARIOS[run.scenario], with_overrides(SHIPPED, overrides)
     swarm = Swarm(one.nodes, run.steps, 0.0, one.step_s, one.new_keys, tuning, one.own, run.model)
-    return play(one.attack, one.bad, one.split, run.seed, swarm, "ablation")
+    return play(one.attack, one.bad, one.split, run.seed, swarm)
+
+
+def figures(seed: int, off: str, scenario: str) -> dict[str, float]:
+    """One run of the benchmark. off: the name of a heuristic, or "nothing"."""
+    overrides = {} if off == "nothing" else HEURISTICS[off].off
+    return {"accuracy": 100 * figures_of(Run(json.dumps(overrides), scenario, seed, 400, "mnist-mlp"))["accuracy_mean"]}
 
 
 def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float]]:
     """The figures of each run, on all cores."""
     lines = keep.read_text().splitlines() if keep and keep.exists() else []
     found = {Run(*run): figures for run, figures in map(json.loads, lines)}
-    warm_up()  # else each worker would compile
-    with ProcessPoolExecutor(available_cores(), get_context("spawn"), warm_up) as pool:
-        futures = {pool.submit(figures_of, run): run for run in dict.fromkeys(runs) if run not in found}
+    with pool() as workers:
+        futures = {workers.submit(figures_of, run): run for run in dict.fromkeys(runs) if run not in found}
         for done, future in enumerate(as_completed(futures), 1):
             run = futures[future]
             found[run] = future.result()
@@ -171,18 +173,17 @@ def line_of(row: Mapping[str, Any]) -> str:
 
 def main() -> None:
     switches = "\n".join(f"  {name:18} {dict(each.off) if each else DELETED}" for name, each in HEURISTICS.items())
-    epilog = f"heuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}"
-    parser = argparse.ArgumentParser(
-        description=__doc__, epilog=epilog, formatter_class=argparse.RawDescriptionHelpFormatter
+    parser = ArgumentParser(
+        f"{__doc__}\nheuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}",
+        heuristics=Option(list(HEURISTICS), choices=HEURISTICS, metavar="NAME"),
+        set=Option(None, "such as policy.trust.length_ratio_max=2", nargs="+", metavar="NAME=VALUE"),
+        scenarios=Option(None, "[a heuristic's own]", nargs="+", choices=SCENARIOS, metavar="NAME"),
+        seeds=[1, 2],
+        steps=Option(400, "of each member"),
+        model=Option("mnist-mlp", choices=MODELS),
+        keep=Option(None, "of finished runs", type=Path, metavar="FILE"),
+        json=False,
     )
-    parser.add_argument("--heuristics", nargs="+", choices=HEURISTICS, default=list(HEURISTICS), metavar="NAME")
-    parser.add_argument("--set", nargs="+", metavar="NAME=VALUE", help="such as policy.trust.length_ratio_max=2")
-    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, metavar="NAME", help="default: a heuristic's own")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
-    parser.add_argument("--steps", type=int, default=400, help="of each member")
-    parser.add_argument("--model", choices=MODELS, default="mnist-mlp")
-    parser.add_argument("--keep", type=Path, metavar="FILE", help="of finished runs")
-    parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     chosen = {name: each for name in options.heuristics if (each := HEURISTICS[name])}
     if options.set:
@@ -209,4 +210,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -23,37 +23,32 @@ A bad donor spoils only who joins in mid-run. For that, let members die and othe
 
 from __future__ import annotations
 
-import argparse
-import json
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, fields, is_dataclass, replace
-from multiprocessing import get_context
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
-from rows import record
+from script import ArgumentParser, Option, main_of, pool, report
+from simulated import mean_sent
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.trust import Trust
-from gossip.platforms.limits import available_cores
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
-from gossip.training.warmup import warm_up
 from gossip.ui.listener import SimulationListener
 from gossip.util.overrides import parse_overrides, with_overrides
 
@@ -116,26 +111,13 @@ def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]
     return trainer
 
 
-def changed(config: Any, shipped: Any, prefix: str = "") -> Iterator[str]:
-    """The thresholds that differ from the shipped ones, as NAME=VALUE."""
-    for field in fields(config):
-        value, usual = getattr(config, field.name), getattr(shipped, field.name)
-        if is_dataclass(value):
-            yield from changed(value, usual, f"{prefix}{field.name}.")
-        elif value != usual:
-            yield f"{prefix}{field.name}={value}"
+def figures(seed: int, attack: str, bad: int, nodes: int, split: str, own: float | None = None) -> dict[str, float]:
+    """One run of the benchmark, in per cent."""
+    found = play(attack, 0 if attack == NOBODY else bad, split, seed, Swarm(nodes, 400, 0.0, STEP_S, own=own))
+    return {"accuracy": 100 * found["accuracy_mean"], "backdoor": 100 * found.get("backdoor_share", 0.0)}
 
 
-def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm, benchmark: str = "attacks") -> dict[str, float]:
-    """The figures of `simulate`, which are also recorded as a row of `benchmark`."""
-    figures = simulate(attack, bad, split, seed, swarm)
-    settings = {field.name: getattr(swarm, field.name) for field in fields(swarm)}
-    settings["tuning"] = list(changed(swarm.tuning, SHIPPED))
-    record(benchmark, "simulated", {"attack": attack, "bad": bad, "split": split, "seed": seed, **settings, **figures})
-    return figures
-
-
-def simulate(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
+def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
     """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
 
     Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, the
@@ -169,7 +151,7 @@ def simulate(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict
     took_s, cpu_s = time.perf_counter() - began, time.process_time() - began_cpu
     found = {
         "accuracy_mean": result["accuracy_mean"] or 0.0,
-        "mb": statistics.fmean(node["bytes_sent"] for node in result["nodes"]) / 1e6,
+        "mb": mean_sent(result) / 1e6,
         "cpu_s": cpu_s,
         "one_sided_share": simulation.workload.one_sided / max(1, simulation.workload.exchanges),
         "defence_cpu_share": defence.seconds / (took_s - defence.seconds),
@@ -184,9 +166,8 @@ def rows(
     asked = [
         (attack, bad, split) for split in splits for attack in attacks for bad in ([0] if attack == NOBODY else counts)
     ]
-    warm_up()  # else each worker would compile
-    with ProcessPoolExecutor(available_cores(), get_context("spawn"), warm_up) as pool:
-        runs = [[pool.submit(play, *one, seed, swarm) for seed in seeds] for one in asked]
+    with pool() as workers:
+        runs = [[workers.submit(play, *one, seed, swarm) for seed in seeds] for one in asked]
         for (attack, bad, split), futures in zip(asked, runs, strict=True):
             found = [future.result() for future in futures]
             means = {
@@ -196,45 +177,35 @@ def rows(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--attacks", nargs="+", choices=[NOBODY, *ATTACKS])
-    parser.add_argument("--splits", nargs="+", default=["iid", "dirichlet(0.3)"])
-    parser.add_argument("--bad", type=int, nargs="+", default=[1, 3], help="how many of the members")
-    parser.add_argument("--nodes", type=int, default=10, help="members, with the bad ones")
-    parser.add_argument("--steps", type=int, default=400, help="of each member")
-    parser.add_argument("--churn", type=float, default=0.0, help="share of the members that die in a minute")
-    parser.add_argument("--step-s", type=float, default=STEP_S, help="what a step takes")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
-    parser.add_argument("--new-keys", type=int, default=0, help="how often each bad member comes back under a new one")
-    parser.add_argument("--own", type=float, metavar="SHARE", help="members have their own data, and share this part")
-    parser.add_argument("--undefended", action="store_true", help="nobody judges the updates of peers")
-    parser.add_argument("--model", choices=MODELS, default="mnist-mlp")
-    parser.add_argument("--set", nargs="+", default=[], metavar="NAME=VALUE", help="other thresholds")
-    parser.add_argument("--json", action="store_true")
+    parser = ArgumentParser(
+        __doc__,
+        attacks=Option(nargs="+", choices=[NOBODY, *ATTACKS]),
+        splits=["iid", "dirichlet(0.3)"],
+        bad=Option([1, 3], "how many of the members"),
+        nodes=Option(10, "members, with the bad ones"),
+        steps=Option(400, "of each member"),
+        churn=Option(0.0, "share of the members that die in a minute"),
+        step_s=Option(STEP_S, "what a step takes"),
+        seeds=[1],
+        new_keys=Option(0, "how often each bad member comes back under a new one"),
+        own=Option(None, "members have their own data, and share this part", type=float, metavar="SHARE"),
+        undefended=Option(False, "nobody judges the updates of peers"),
+        model=Option("mnist-mlp", choices=MODELS),
+        set=Option([], "other thresholds", metavar="NAME=VALUE"),
+        json=False,
+    )
     options = parser.parse_args()
     attacks = options.attacks or [name for name in (NOBODY, *ATTACKS) if options.churn or name != NEEDS_CHURN]
     if NEEDS_CHURN in attacks and not options.churn:
         parser.error(f"{NEEDS_CHURN} spoils only who joins in mid-run: add --churn 0.3 --step-s 0.5")
-    found = []
     common = options.nodes, options.steps, options.churn, options.step_s
     try:
         overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
         swarm = Swarm(*common, options.new_keys, with_overrides(SHIPPED, overrides), options.own, options.model)
     except GossipError as error:
         parser.error(str(error))
-    for row in rows(attacks, options.bad, options.splits, options.seeds, swarm):
-        found.append(row)
-        line = f"{row['split']:15} {row['attack']:9} {row['bad']} of {swarm.nodes}: {row['accuracy_mean']:.2%}"
-        if "mb" in row:
-            line += f", {row['mb']:.2f} MB a node, {row['cpu_s']:.1f} s of CPU"
-            line += f" ({row['defence_cpu_share']:.1%} more for the defence)"
-            line += f", {row['one_sided_share']:.2%} of exchanges undone on one side"
-        if "backdoor_share" in row:
-            line += f", {row['backdoor_share']:.1%} of marked samples in the wrong class"
-        print(line, file=sys.stderr, flush=True)
-    if options.json:
-        print(json.dumps({"rows": found}, indent=2))
+    report(rows(attacks, options.bad, options.splits, options.seeds, swarm), options.json)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -20,29 +20,25 @@ fastest. So a message that takes one step crosses a country, and one that takes 
 
 from __future__ import annotations
 
-import argparse
 import itertools
-import json
 import re
 import statistics
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from functools import cache
-from multiprocessing import get_context
+from typing import Any
 
 import msgspec
 from baselines import runner
 from baselines.methods import method_of
 from baselines.task import Task, task_of
-from rows import record
+from script import ArgumentParser, Option, main_of, pool, report
 
 import gossip
-from gossip.errors import GossipError, SpecError
+from gossip.errors import SpecError
 from gossip.observe import read_events
-from gossip.platforms.limits import available_cores
 
 STEP_S, BATCH, EVALUATIONS = 0.02, 32, 40
 RATES = {"sgd": (0.03, 0.05, 0.1), "adamw": (0.0005, 0.001, 0.002)}
@@ -60,6 +56,7 @@ METHODS = (
     "allreduce",
     *(f"fp32-pairs-H{every}{momentum}" for every in (1, 8, 32, 128) for momentum in ("", "-m")),
     *(f"local-sgd-H{every}" for every in (8, 32, 128, 512)),
+    *(f"{name}-H{every}" for name in ("local-sgd4", "diloco4") for every in (8, 32)),
     "int8-pairs-H8",
     "choco-sign-H8",
     "choco-topk-H8",
@@ -104,6 +101,7 @@ class Played:
     accuracies: tuple[float, ...]
     bytes_per_node: float
     steps_to_target: float | None
+    seconds: float
 
 
 def experiment_of(setting: Setting, seed: int, rate: float) -> gossip.Experiment:
@@ -134,17 +132,18 @@ def _task(model: str, split: str, nodes: int, seed: int) -> Task:
     return replace(task_of(experiment_of(setting, seed, RATES["sgd"][0])), step_s=STEP_S)
 
 
-def play(setting: Setting, seed: int, rate: float) -> Played:
+def figures(seed: int, rate: float, **setting: Any) -> dict[str, float]:
+    """One run of the benchmark. setting: fields of `Setting`."""
+    played = play(Setting(**setting), seed, rate, evaluations=1)
+    return {"accuracy": 100 * _mean(played), "MB": played.bytes_per_node / 1e6, "seconds": played.seconds}
+
+
+def play(setting: Setting, seed: int, rate: float, evaluations: int = EVALUATIONS) -> Played:
     """Run one method once, in this process."""
-    played = (_play_gossip if setting.method.startswith("gossip") else _play_rival)(setting, seed, rate)
-    figures = asdict(played)
-    record("bytes_to_accuracy", "simulated", {**figures.pop("setting"), "seed": seed, **figures})
-    return played
-
-
-def _play_rival(setting: Setting, seed: int, rate: float) -> Played:
-    # With "cifar" no node reaches TARGET, and an evaluation takes seconds.
-    evaluations = 1 if setting.model == "cifar" else EVALUATIONS
+    if setting.method.startswith("gossip"):
+        return _play_gossip(setting, seed, rate)
+    if setting.model == "cifar":  # no node reaches TARGET, and an evaluation takes seconds
+        evaluations = 1
     result = runner.run(
         setting.method,
         _task(setting.model, setting.split, setting.nodes, seed),
@@ -157,9 +156,8 @@ def _play_rival(setting: Setting, seed: int, rate: float) -> Played:
         optimizer=setting.optimizer,
     )
     scores = [(score.node, score.steps, score.accuracy) for score in result.scores]
-    return Played(
-        setting, rate, result.accuracy, statistics.fmean(result.bytes_sent), _steps_to_target(scores, setting)
-    )
+    sent = statistics.fmean(result.bytes_sent)
+    return Played(setting, rate, result.accuracy, sent, _steps_to_target(scores, setting), result.seconds)
 
 
 def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
@@ -179,7 +177,7 @@ def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
         ]
     accuracies = tuple(node["accuracy"] for node in run.nodes if node["id"] in run.result["survivors"])
     sent = sum(node["bytes_sent"] for node in run.nodes) / setting.nodes
-    return Played(setting, rate, accuracies, sent, _steps_to_target(scores, setting))
+    return Played(setting, rate, accuracies, sent, _steps_to_target(scores, setting), run.result["seconds"])
 
 
 def _steps_to_target(scores: list[tuple[int, int, float]], setting: Setting) -> float | None:
@@ -217,79 +215,51 @@ def _mean(run: Played) -> float:
 
 def rows(settings: list[Setting], seeds: list[int], rates: Sequence[float]) -> Iterator[dict[str, object]]:
     """A row for each of `settings`, in their order. Uses all cores."""
-    with ProcessPoolExecutor(available_cores(), mp_context=get_context("spawn")) as pool:
-        grids = [[[pool.submit(play, setting, seed, rate) for seed in seeds] for rate in rates] for setting in settings]
+    with pool() as workers:
+        grids = [[[workers.submit(play, one, seed, rate) for seed in seeds] for rate in rates] for one in settings]
         for grid in grids:
             played = [[future.result() for future in at_one_rate] for at_one_rate in grid]
             yield row_of(max(played, key=lambda runs: statistics.fmean(map(_mean, runs))))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--methods", nargs="+", help="all that the optimizer allows, if none is named")
-    parser.add_argument("--model", choices=MODELS, default="mnist-mlp")
-    parser.add_argument("--splits", nargs="+", default=["iid", "dirichlet(0.3)"])
-    parser.add_argument("--nodes", type=int, default=8)
-    parser.add_argument("--steps", type=int, default=400, help="of each node")
-    parser.add_argument("--delays", type=float, nargs="+", default=[1.0], help="one way, in steps")
-    parser.add_argument("--loss", type=float, default=0.0, help="share of exchange messages; gossip only")
-    parser.add_argument("--replaced", type=float, default=0.0, help="share of nodes replaced meanwhile; gossip only")
-    parser.add_argument("--speed-spread", type=float, default=4.0)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--rates", type=float, nargs="+", help="peaks of the learning rate")
-    parser.add_argument("--optimizer", choices=RATES, default="sgd")
-    parser.add_argument("--quick", action="store_true", help="unless told else: four methods, iid, one seed, 100 steps")
-    parser.add_argument("--json", action="store_true")
+    parser = ArgumentParser(
+        __doc__,
+        methods=Option(None, "all that the optimizer allows, if none is named", nargs="+"),
+        model=Option("mnist-mlp", choices=MODELS),
+        splits=["iid", "dirichlet(0.3)"],
+        nodes=8,
+        steps=Option(400, "of each node"),
+        delays=Option([1.0], "one way, in steps"),
+        loss=Option(0.0, "share of exchange messages; gossip only"),
+        replaced=Option(0.0, "share of nodes replaced meanwhile; gossip only"),
+        speed_spread=4.0,
+        seeds=[1, 2, 3],
+        rates=Option(None, "peaks of the learning rate", type=float, nargs="+"),
+        optimizer=Option("sgd", choices=RATES),
+        quick=Option(False, "change the defaults to four methods, iid, one seed, 100 steps"),
+        json=False,
+    )
     if "--quick" in sys.argv:
         parser.set_defaults(splits=["iid"], seeds=[1], steps=100)
     options = parser.parse_args()
     lacks_momentum = options.optimizer != "sgd"
     named = QUICK if options.quick else METHODS
     methods = options.methods or [name for name in named if not (lacks_momentum and name.endswith("-m"))]
-    try:
-        for name in methods:
-            if name != "gossip" and not SETTINGS.fullmatch(name):
-                method_of(name)
-            if lacks_momentum and name.endswith("-m"):  # refused now, not after an hour
-                raise SpecError(f"{name}: {options.optimizer} keeps no momentum to average; expected it without -m")
-        others = [name for name in methods if not name.startswith("gossip")]
-        if others and (options.loss or options.replaced):
-            raise SpecError(f"{others[0]}: rivals are spared lost messages and deaths; compare gossip with itself")
-        _print(_settings(options, methods), options)
-    except GossipError as error:
-        sys.exit(str(error))
-
-
-def _settings(options: argparse.Namespace, methods: list[str]) -> list[Setting]:
-    return [
-        Setting(
-            method=method,
-            split=split,
-            nodes=options.nodes,
-            steps=options.steps,
-            delay_steps=delay,
-            loss=options.loss,
-            replaced=options.replaced,
-            speed_spread=options.speed_spread,
-            model=options.model,
-            optimizer=options.optimizer,
-        )
+    for name in methods:  # refused now, not after an hour
+        if name != "gossip" and not SETTINGS.fullmatch(name):
+            method_of(name)
+            if options.loss or options.replaced:
+                raise SpecError(f"{name}: rivals are spared lost messages and deaths; compare gossip with itself")
+        if lacks_momentum and name.endswith("-m"):
+            raise SpecError(f"{name}: {options.optimizer} keeps no momentum to average; expected it without -m")
+    common = {name: value for name, value in vars(options).items() if name in Setting.__annotations__}
+    settings = [
+        Setting(method=method, split=split, delay_steps=delay, **common)
         for split, delay, method in itertools.product(options.splits, options.delays, methods)
     ]
-
-
-def _print(settings: list[Setting], options: argparse.Namespace) -> None:
-    found, rates = [], options.rates or RATES[options.optimizer]
-    for setting, row in zip(settings, rows(settings, options.seeds, rates), strict=True):
-        found.append(row)
-        to_target = f"{row['steps_to_97']:.0f}" if row["steps_to_97"] else "-"
-        accuracy = f"{row['accuracy_mean']:.2%} (worst {row['accuracy_min']:.2%}, spread {row['accuracy_spread']:.2%})"
-        line = f"{setting.split} delay {setting.delay_steps:g} {setting.method:17} {accuracy}"
-        line += f" {row['bytes_per_node'] / 1e3:,.0f} kB, {to_target} steps to 97 %, rate {row['learning_rate']}"
-        print(line, file=sys.stderr, flush=True)
-    if options.json:
-        print(json.dumps({"rows": found}, indent=2))
+    report(rows(settings, options.seeds, options.rates or RATES[options.optimizer]), options.json)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

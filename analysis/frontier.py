@@ -1,7 +1,6 @@
 """What does accuracy cost in bytes? Rows of bytes_to_accuracy.py as a table and a picture.
 
-    python analysis/frontier.py analysis/results/iid.json analysis/results/dirichlet.json [--out frontier.png]
-        [--markdown]
+    python analysis/frontier.py ROWS.json ... [--out frontier.png] [--markdown]
 
 Rows are compared within a world: the same model, data split, number of nodes and conditions. The picture has a panel
 for each world in which several methods were played. A line joins the results of one family of methods, from frequent
@@ -12,7 +11,6 @@ where it was played.
 
 from __future__ import annotations
 
-import argparse
 import json
 import re
 import textwrap
@@ -20,7 +18,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import main_of, picture_file, save, sheet, table
+from lab import picture_file, save, sheet
+from script import Argument, ArgumentParser, Option, main_of, markdown, table
 
 from gossip.errors import SpecError
 from gossip.util.text import decode
@@ -31,11 +30,13 @@ if TYPE_CHECKING:
 
 Row = dict[str, Any]
 FAMILIES = {  # pattern of a method's name -> label
-    r"gossip": "gossip",
-    r"local-sgd-H\d+": "local SGD",
-    r"fp32-pairs-H\d+": "pairs, fp32",
-    r"allreduce": "all-reduce",
+    r"gossip.*": "gossip",
+    r"local-sgd4-H\d+": "local SGD, 4 bits",
+    r"diloco4-H\d+": "DiLoCo, 4 bits",
+    r"allreduce": "all-reduce, float32",
     r"choco-sign-H\d+": "CHOCO-SGD, signs",
+    r"local-sgd-H\d+": "local SGD, float32",
+    r"fp32-pairs-H\d+": "pairs, float32",
     r"fp32-pairs-H\d+-m": "pairs, with momentum",
 }
 PANELS = 3  # side by side
@@ -57,7 +58,7 @@ def read_rows(paths: Sequence[Path]) -> list[Row]:
 
 def name_of(row: Row) -> str:
     """The method, with its exchange settings where they were fixed: "gossip H32 f0.5"."""
-    pinned = f" H{row['every_steps']} f{row['blocks']}" if row["every_steps"] not in (None, "auto") else ""
+    pinned = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
     return row["method"] + pinned
 
 
@@ -87,42 +88,9 @@ def lines(rows: Sequence[Row]) -> Iterator[tuple[str, ...]]:
         )
 
 
-def in_words(row: Row) -> str:
-    """The method in words: "fp32 pairs, H = 8, with momentum"."""
-    if row["method"] == "gossip":
-        pinned = row["every_steps"] != "auto"
-        how = (
-            f"{100 * row['blocks']:g} % of the model every {row['every_steps']} steps" if pinned else "default settings"
-        )
-        return f"**gossip, {how}**"
-    family, _, rest = str(row["method"]).partition("-H")
-    every, _, momentum = rest.partition("-")
-    words = {
-        "allreduce": "all-reduce, every step",
-        "none": "nothing sent",
-        "local-sgd": "local SGD",
-        "fp32-pairs": "fp32 pairs",
-        "choco-sign": "CHOCO-SGD, signs",
-    }
-    return words.get(family, family) + (f", H = {every}" if every else "") + (", with momentum" if momentum else "")
-
-
-def markdown(world: str, rows: Sequence[Row]) -> str:
-    """A table for a document; the most accurate method comes first."""
-    most = max(row["bytes_per_node"] for row in rows)
-    found = [f"| {world} | accuracy | worst node | MB per node | times fewer bytes |", "|---|---|---|---|---|"]
-    for row in sorted(rows, key=lambda row: -row["accuracy_mean"]):
-        megabytes, strong = row["bytes_per_node"] / 1e6, "**" if row["method"] == "gossip" else ""
-        times = f"{most / megabytes / 1e6:,.0f}" if megabytes else ""
-        mean, worst = (f"{100 * row[f'accuracy_{of}']:.2f} %" for of in ("mean", "min"))
-        sent = f"{megabytes:,.0f}" if megabytes >= 100 else f"{megabytes:.3g}"
-        found.append(f"| {in_words(row)} | {strong}{mean}{strong} | {worst} | {sent} | {times} |")
-    return "\n".join(found)
-
-
-def figure(rows: Sequence[Row]) -> Figure:
+def figure(by_world: dict[str, list[Row]]) -> Figure:
     """Accuracy over MB sent per node, a panel for each world."""
-    found = {world: own for world, own in worlds(rows).items() if len({name_of(row) for row in own}) > 1}
+    found = {world: own for world, own in by_world.items() if len({name_of(row) for row in own}) > 1}
     if not found:
         raise SpecError("nothing to draw: expected rows of several methods in the same world")
     columns = min(PANELS, len(found))
@@ -163,18 +131,18 @@ def _draw(panel: Axes, rows: Sequence[Row]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("rows", nargs="+", type=Path, metavar="ROWS.json")
-    parser.add_argument("--out", type=picture_file, help="draw it: a .png, .svg or .pdf")
-    parser.add_argument("--markdown", action="store_true", help="tables as RESULTS.md has them")
-    options = parser.parse_args()
-    rows = read_rows(options.rows)
+    options = ArgumentParser(
+        __doc__,
+        rows=Argument(nargs="+", type=Path, metavar="ROWS.json"),
+        out=Option(None, "draw it: a .png, .svg or .pdf", type=picture_file),
+        markdown=Option(False, "print the tables as Markdown"),
+    ).parse_args()
+    found = worlds(read_rows(options.rows))
     columns = ("method", "accuracy", "worst node", "spread", "MB per node", "times", "rate")
-    for world, own in worlds(rows).items():
-        plain = f"{world}\n\n{table(columns, lines(own))}"
-        print(f"\n{markdown(world, own) if options.markdown else plain}")
+    for world, own in found.items():
+        print(f"\n{world}\n\n{(markdown if options.markdown else table)(columns, lines(own))}")
     if options.out:
-        save(figure(rows), options.out)
+        save(figure(found), options.out)
 
 
 if __name__ == "__main__":

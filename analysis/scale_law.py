@@ -13,12 +13,12 @@ message takes 10 ms.
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
 import statistics
 import sys
-from dataclasses import asdict, dataclass
+
+from script import ArgumentParser, line_of, main_of
 
 from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.machine import Timing
@@ -33,20 +33,9 @@ PAUSED_S, PAUSED_S_MIN = 6_000.0, 20.0
 MEMBERS, NEWCOMERS = 20, 100
 
 
-@dataclass(frozen=True, slots=True)
-class Law:
-    """The figures for one number of nodes. Seconds are virtual."""
-
-    nodes: int
-    control_bytes_per_s: float
-    crash_known_s: float
-    false_deaths_per_node_day: float
-    pauses: int
-
-
-def swarm_of(nodes: int) -> SimSwarm:
+def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
     """A swarm whose links are made, after its first CALM_S seconds."""
-    swarm = SimSwarm(1, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
+    swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
     swarm.is_checked, swarm.events_kept = False, 0
     for number in range(nodes):
         swarm.add(f"n{number}", pace=Timing(0.01))
@@ -55,8 +44,9 @@ def swarm_of(nodes: int) -> SimSwarm:
     return swarm
 
 
-def law_of(nodes: int) -> Law:
-    swarm, rng = swarm_of(nodes), random.Random(nodes)
+def figures(seed: int, nodes: int) -> dict[str, float]:
+    """One run of the benchmark. Seconds are virtual."""
+    swarm, rng = swarm_of(nodes, seed), random.Random(nodes * seed)
     before = _control_bytes(swarm)
     swarm.run(MEASURED_S)
     control = (_control_bytes(swarm) - before) / nodes / MEASURED_S
@@ -65,7 +55,12 @@ def law_of(nodes: int) -> Law:
     print(f"{nodes} nodes: crashes known after {crashes} s", file=sys.stderr)
     pauses, deaths = _false_deaths(swarm, rng)
     days = len(swarm.alive()) * _paused_for_s(swarm) / 86_400
-    return Law(nodes, control, statistics.median(crashes), deaths / days, pauses)
+    return {
+        "control_bytes_per_s": control,
+        "crash_known_s": statistics.median(crashes),
+        "false_deaths_per_node_day": deaths / days,
+        "pauses": pauses,
+    }
 
 
 def _control_bytes(swarm: SimSwarm) -> int:
@@ -133,25 +128,11 @@ def storm() -> tuple[float, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 1_000])
-    parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
-    laws, (half_s, all_s) = [law_of(nodes) for nodes in options.nodes], storm()
-    if options.json:
-        print(json.dumps({"laws": [asdict(law) for law in laws], "storm_half_s": half_s, "storm_all_s": all_s}))
-        return
-    print("| nodes | control bytes/s | crash known after | false deaths per node and day |\n|---|---|---|---|")
-    for law in laws:
-        print(
-            f"| {law.nodes:,} | {law.control_bytes_per_s:,.0f} | {law.crash_known_s:.1f} s "
-            f"| {law.false_deaths_per_node_day:,.0f} ({law.pauses} pauses) |"
-        )
-    print(
-        f"\n{NEWCOMERS} newcomers within a second to {MEMBERS} nodes: "
-        f"half of them train after {half_s} s, all after {all_s} s"
-    )
+    options = ArgumentParser(__doc__, nodes=[10, 100, 1_000], json=False).parse_args()
+    laws = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
+    joining = dict(zip(("storm_half_s", "storm_all_s"), storm(), strict=True))
+    print(json.dumps({"laws": laws} | joining) if options.json else "\n".join(map(line_of, [*laws, joining])))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

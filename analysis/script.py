@@ -79,7 +79,7 @@ def pool(workers: int = 0) -> ProcessPoolExecutor:
     from gossip.training.warmup import warm_up
 
     warm_up()
-    return ProcessPoolExecutor(workers or available_cores(), get_context("spawn"))
+    return ProcessPoolExecutor(workers or available_cores(), get_context("spawn"), warm_up)
 
 
 def progress(*words: object) -> None:
@@ -109,3 +109,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join(
         "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]).rstrip() for line in lines
     )
+
+
+def markdown(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(line)} |" for line in [columns, ["---"] * len(columns), *rows])

@@ -26,13 +26,13 @@ network would take. That takes some two minutes.
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import main_of, picture_file, save, sheet, table
+from lab import picture_file, save, sheet
+from script import Argument, ArgumentParser, Option, main_of, table
 from time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
 
 from gossip.observe import strict_json
@@ -168,16 +168,9 @@ def figure(answer: Answer) -> Figure:
     """On the left seconds over the size of the data, then both speedups beside their laws."""
     picture, (seconds, same, more) = sheet(3, width=11)
     known = [p for p in answer.more_data if p.seconds]
-    seconds.plot(
-        [100 * p.data for p in answer.more_data],
-        [p.seconds_alone for p in answer.more_data],
-        "o-",
-        color="C0",
-        label="one node",
-    )
-    seconds.plot(
-        [100 * p.data for p in known], [p.seconds for p in known], "o-", color="C1", label="a node for each part"
-    )
+    alone = [p.seconds_alone for p in answer.more_data]
+    seconds.plot([100 * p.data for p in answer.more_data], alone, "o-", label="one node")
+    seconds.plot([100 * p.data for p in known], [p.seconds for p in known], "o-", label="a node for each part")
     seconds.set(title="time to accuracy", xlabel="size of the data, % of all", ylabel="seconds", ylim=(0, None))
     seconds.legend()
     laws: tuple[tuple[Any, str, list[Point], float | None, Callable[[float, float], float], str], ...] = (
@@ -191,26 +184,28 @@ def figure(answer: Answer) -> Figure:
         if serial is not None:
             panel.plot(line, [law(serial, n) for n in line], color="C2", label=f"{name}, s = {serial:.1%}")
         known = [p for p in points if p.speedup]
-        panel.plot([p.nodes for p in known], [p.speedup for p in known], "o", color="C1", label="measured")
+        panel.plot([p.nodes for p in known], [p.speedup for p in known], "o", color="C1", label="simulated")
         panel.set(title=title, xlabel="nodes", ylabel="speedup", ylim=(0, None))
         panel.legend()
     return picture
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("spec", nargs="?", type=Path, help="an experiment file  [drawn digits]")
-    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 4, 8])
-    parser.add_argument("--preset", choices=PRESETS, default="lan", help="links, distances and speeds")
-    parser.add_argument("--step", metavar="TIME", help='what a step takes the median node, such as "10ms"')
-    parser.add_argument("--samples", type=int, help="that one node trains on, instead of the experiment's")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--seeds", type=int, nargs="+", help="average over these, instead of --seed")
-    parser.add_argument("--same-data", action="store_true", help="leave out the question of more data")
-    parser.add_argument("--compare", nargs="+", default=[], metavar="METHOD", help="others, with the same data")
-    parser.add_argument("--keep", type=Path, metavar="FILE", help="of finished runs; delete it when the code changes")
-    parser.add_argument("--out", type=picture_file, help="draw it: a .png, .svg or .pdf")
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
+    parser = ArgumentParser(
+        __doc__,
+        spec=Argument(None, "an experiment file [drawn digits]", nargs="?", type=Path),
+        nodes=[1, 2, 4, 8],
+        preset=Option("lan", "links, distances and speeds", choices=PRESETS),
+        step=Option(None, 'what a step takes the median node, such as "10ms"', metavar="TIME"),
+        samples=Option(None, "that one node trains on, instead of the experiment's", type=int),
+        seed=1,
+        seeds=Option(None, "average over these, instead of --seed", type=int, nargs="+"),
+        same_data=Option(False, "leave out the question of more data"),
+        compare=Option([], "others, with the same data", metavar="METHOD"),
+        keep=Option(None, "of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
+        out=Option(None, "draw it: a .png, .svg or .pdf", type=picture_file),
+        json=False,
+    )
     options = parser.parse_args()
     if min(options.nodes) < 1 or (options.samples is not None and options.samples < 1):
         parser.error("--nodes and --samples: expected whole numbers from 1")

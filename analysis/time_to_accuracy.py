@@ -13,7 +13,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import msgspec
@@ -21,13 +20,12 @@ import numpy as np
 from baselines import runner
 from baselines.methods import method_of
 from baselines.task import task_of
-from rows import record
+from simulated import mean_sent, simulate
 
 import gossip
 from gossip.errors import DataError, GossipError, SpecError
-from gossip.sim.conditions import Conditions
-from gossip.sim.simulation import Plan, Simulation, modelled_step_s
-from gossip.ui.listener import SimulationListener
+from gossip.sim.conditions import PRESETS, Conditions
+from gossip.sim.simulation import modelled_step_s
 
 GOSSIP = "gossip"  # as the experiment says
 UNSCALED = "gossip-unscaled"  # with `train.scaling = "none"`, at one node's learning rate
@@ -118,7 +116,7 @@ class WholeRuns:
 
         def accuracy(step: int) -> float:
             rate = self._train.learning_rate * RATE_STEP**step
-            return self._played_once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
+            return self.once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
 
         best = round(math.log(swarm.nodes, RATE_STEP) / 2)
         while (better := max(best, best - 1, best + 1, key=accuracy)) != best and abs(better) <= RATE_STEPS_MAX:
@@ -131,10 +129,11 @@ class WholeRuns:
         return float(swarm.data * LONGER ** int(math.log2(swarm.nodes) / 1.5))
 
     def _end(self, swarm: Swarm, length: float) -> End:
-        ends = [self._played_once(swarm, length, self.rate_of(swarm), seed) for seed in self._seeds]
+        ends = [self.once(swarm, length, self.rate_of(swarm), seed) for seed in self._seeds]
         return End(*map(statistics.fmean, zip(*ends, strict=True)))
 
-    def _played_once(self, swarm: Swarm, length: float, rate: float, seed: int) -> End:
+    def once(self, swarm: Swarm, length: float, rate: float, seed: int) -> End:
+        """One run. length: a multiple of the single node's samples."""
         changes = {
             "seed": seed,
             "data.shards": swarm.nodes,
@@ -155,8 +154,6 @@ class WholeRuns:
                 raise
             except GossipError:  # no node finished: at this rate they all diverge
                 end = self._played[key] = End(experiment.train.samples * self._step_s, 0.0)
-            settings = {"experiment": experiment.name, **asdict(swarm), **changes, "step_s": self._step_s}
-            record("speedup", "simulated", {**settings, "conditions": asdict(conditions), **end._asdict()})
             what = f"{swarm.method}, {swarm.nodes} nodes, {experiment.train.samples:,} samples, rate {rate:.3g}"
             print(f"{what}, seed {seed}: {end.accuracy:.2%} after {end.seconds:.1f} s", file=sys.stderr)
             if self._keep:
@@ -167,14 +164,9 @@ class WholeRuns:
     def _play(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> End:
         nodes, seed, batch = swarm.nodes, experiment.seed, experiment.train.batch_first
         if swarm.method in (GOSSIP, UNSCALED):
-            plan = Plan(
-                nodes=nodes, seed=seed, conditions=conditions, step_s=self._step_s, together=True, evaluates_nodes=False
-            )
-            with TemporaryDirectory() as folder:
-                console = SimulationListener(experiment.name, None)
-                result = Simulation(experiment, plan, run_dir=Path(folder), console=console).run()
-            sent = sum(node.get("bytes_sent", 0) for node in result["nodes"]) / nodes
-            return End(result["seconds"], result["accuracy_of_mean_model"] or 0.0, result["samples"], sent)
+            plan = {"nodes": nodes, "seed": seed, "conditions": conditions, "step_s": self._step_s}
+            result = simulate(experiment, together=True, evaluates_nodes=False, **plan)
+            return End(result["seconds"], result["accuracy_of_mean_model"] or 0.0, result["samples"], mean_sent(result))
         steps = max(1, round(experiment.train.samples / nodes / batch))
         task = replace(task_of(experiment), step_s=self._step_s)
         if swarm.method == FREE:  # the same steps as those of one node with everybody's batches
@@ -185,6 +177,13 @@ class WholeRuns:
         found = runner.run(swarm.method, task, nodes=nodes, steps=steps, seed=seed, conditions=conditions)
         sent = statistics.fmean(found.bytes_sent)
         return End(found.seconds, statistics.fmean(found.accuracy), steps * nodes * batch, sent)
+
+
+def figures(seed: int, method: str, nodes: int, preset: str, samples: int, rate: float) -> dict[str, float]:
+    """One run of the benchmark: LeNet on CIFAR-10, with steps of 20 ms."""
+    spec = Path(__file__).parent / "experiments" / "lenet-cifar10.toml"
+    end = WholeRuns(spec, PRESETS[preset], step_s=0.02, samples=samples).once(Swarm(method, nodes), 1.0, rate, seed)
+    return {"accuracy": 100 * end.accuracy, "seconds": end.seconds, "MB": end.bytes_sent / 1e6}
 
 
 def interpolated(accuracy: float, ends: Sequence[End]) -> End | None:

@@ -1,11 +1,10 @@
 """Members fine-tune a language model on different texts, over slow connections: what does it cost, and gain?
 
-    python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--compare] [--model 350m]
+    python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m]
 
 Each member is a process with one thread in a network namespace, so this needs root. It runs the plain loop before it
 joins and after it has left, at a learning rate of 0. With --lead, the first member makes so many steps before the
-others join, and waits for them. --compare adds training alone, on pooled texts, and with DiLoCo at equal bytes.
-DiLoCo's outer momentum lengthens its steps, and one text alone is overfitted sooner, so both get half of the rate.
+others join, and waits for them. `python analysis/run.py large-models` compares the loss with other methods.
 The models 350m (GPT-2's shape) and 1b (bfloat16, stand-in steps) have random weights.
 
 CPU times are per step. cpu_s is of all threads in the swarm, and loop_cpu_s the part of it that is the loop's own work.
@@ -22,22 +21,18 @@ import subprocess
 import sys
 import tempfile
 import time
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+import _paths  # noqa: F401
 import psutil
 import torch
-from fine_tune_task import DEFAULT_MODEL, Learner, StandIn, Task, diloco, on_one_machine
+from fine_tune_task import DEFAULT_MODEL, Learner, StandIn, Task, in_rounds, on_one_machine
 from netlab import machines
+from script import ArgumentParser, Option, main_of, report
 
 import gossip.torch
 from gossip.observe import read_events
-from gossip.platforms.limits import available_cores
-
-sys.path.append(str(Path(__file__).parents[1]))
-from rows import record
 
 PLAIN_STEPS = 5
 
@@ -102,6 +97,7 @@ def _peak_gb() -> float:
 
 def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
     """What each member has found."""
+    Learner(Task() if task.model in ("350m", "1b") else task, [0])  # downloads, which members cannot
     with tempfile.TemporaryDirectory() as folder, machines(task.members) as hosts:
         hosts.slow_down(line, "30kb")
         command = "env", "HF_HUB_OFFLINE=1", sys.executable, __file__, "--member"
@@ -116,59 +112,45 @@ def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
         return [json.loads(Path(folder, f"{number}.json").read_text()) for number in range(task.members)]
 
 
+def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
+    """One run of the benchmark; of a swarm, the figures of its worst member. fields: of `Task`.
+
+    method: "gossip", "untrained", "alone" (the first member), "pooled", or one of `in_rounds`, with its megabytes.
+    """
+    task = Task(**fields)
+    if method == "gossip":
+        members = swarm_of(task, "10mbit")
+        for each in members:
+            each |= {"memory": each["gb"] / each["plain_gb"], "cpu": each["cpu_s"] / each["plain_cpu_s"]}
+        return {name: max(each[name] for each in members) for name in ("loss", "mb", "memory", "cpu", "end_s")}
+    if method == "untrained":
+        return {"loss": Learner(task, [0]).loss()}
+    if method in ("alone", "pooled"):
+        return {"loss": on_one_machine(task, [0] if method == "alone" else range(task.members))}
+    return {"loss": in_rounds(task, method, 1e6 * megabytes)}
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default=DEFAULT_MODEL, help="from the Hugging Face Hub, or 350m or 1b")
-    parser.add_argument("--lora", action="store_true")
-    parser.add_argument("--members", type=int, choices=[2, 3], default=2)
-    parser.add_argument("--steps", type=int, default=40, help="of each member")
-    parser.add_argument("--batch", type=int, default=1, help="pieces of 32 tokens")
-    parser.add_argument("--rate", type=float, help="5e-5, or 1e-3 with --lora")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--lead", type=int, default=0)
-    parser.add_argument("--line", default="10mbit")
-    parser.add_argument("--compare", action="store_true")
-    parser.add_argument("--member", type=json.loads, help=argparse.SUPPRESS)
-    given = parser.parse_args()
+    given = ArgumentParser(
+        __doc__,
+        model=Option(DEFAULT_MODEL, "from the Hugging Face Hub, or 350m or 1b"),
+        lora=False,
+        members=Option(2, choices=[2, 3]),
+        steps=Option(40, "of each member"),
+        batch=Option(1, "pieces of 32 tokens"),
+        rate=Option(None, "[5e-5, or 1e-3 with --lora]", type=float),
+        seed=1,
+        lead=0,
+        line="10mbit",
+        member=Option(None, argparse.SUPPRESS, type=json.loads),
+    ).parse_args()
     if given.member:
         fields, number, ip, folder = given.member
         Path(folder, f"{number}.json").write_text(json.dumps(member(Task(*fields), number, ip, Path(folder))))
         return
     given.rate = given.rate or (1e-3 if given.lora else 5e-5)
-    task = Task(*(getattr(given, name) for name in Task._fields))
-
-    def show(method: str, figures: dict[str, Any]) -> None:
-        kind: Any = "live" if method == "gossip" else "simulated"
-        record("fine_tune", kind, {"task": task._asdict(), "line": given.line, "method": method, **figures})
-        print(
-            method,
-            *(f"{k} {round(v, 3) if isinstance(v, float) else v}" for k, v in figures.items()),
-            sep="  ",
-            flush=True,
-        )
-
-    Learner(
-        task._replace(model=DEFAULT_MODEL) if task.model in ("350m", "1b") else task, [0]
-    )  # members cannot download
-    for each in (members := swarm_of(task, given.line)):
-        show("gossip", each)
-    if given.compare:
-        sent, before = 1e6 * sum(each["mb"] for each in members) / task.members, members[0]["loss_before"]
-        with ProcessPoolExecutor(min(2, available_cores()), get_context("spawn")) as pool:
-            half, everybody = task._replace(rate=task.rate / 2), range(task.members)
-            runs = {
-                "diloco, half rate": pool.submit(diloco, half, sent, 0.7, 0.9),
-                "diloco, no outer momentum": pool.submit(diloco, task, sent, 1.0, 0.0),
-                "pooled": pool.submit(on_one_machine, task, everybody),
-                "pooled, half rate": pool.submit(on_one_machine, half, everybody),
-                **{f"alone {n}, half rate": pool.submit(on_one_machine, half, [n]) for n in everybody},
-            }
-            for method, run in runs.items():
-                show(method, {"loss": run.result()})
-        pooled = min(run.result() for method, run in runs.items() if method.startswith("pooled"))
-        gain = (before - max(each["loss"] for each in members)) / (before - pooled)
-        print(f"gossip has {gain:.0%} of the gain on pooled texts")
+    report(swarm_of(Task(*(getattr(given, name) for name in Task._fields)), given.line))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 import torch
 import transformers
+from baselines import rounds
+from baselines.packing import INT4
+from baselines.task import Vector
 from peft import LoraConfig, get_peft_model
 
 LETTERS, HELD_OUT = 400_000, 16  # of each text: letters, and pieces that nobody trains on
@@ -21,14 +24,14 @@ DEFAULT_MODEL = "distilbert/distilgpt2"
 class Task(NamedTuple):
     """steps: of each member. batch: pieces in a step. lead: steps of the first member before the others join."""
 
-    model: str
-    lora: bool
-    members: int
-    steps: int
-    batch: int
-    rate: float
-    seed: int
-    lead: int
+    model: str = DEFAULT_MODEL
+    lora: bool = False
+    members: int = 2
+    steps: int = 40
+    batch: int = 1
+    rate: float = 5e-5
+    seed: int = 1
+    lead: int = 0
 
 
 def texts() -> list[str]:
@@ -69,7 +72,7 @@ class Learner:
     def _count_cpu(self, *_: Any) -> None:
         self.cpu_s += time.thread_time() - self._began
 
-    def step(self, progress: float) -> None:
+    def step(self, progress: float) -> float:
         self._began = time.thread_time()
         self.optimizer.zero_grad()
         batch = torch.cat(
@@ -78,6 +81,13 @@ class Learner:
         self.optimizer.param_groups[0]["lr"] = self._task.rate * (1 - progress)
         self.model(input_ids=batch, labels=batch).loss.backward()
         self.optimizer.step()
+        return self.optimizer.param_groups[0]["lr"]
+
+    def read(self) -> Vector:
+        return torch.nn.utils.parameters_to_vector(self.trained).detach().numpy()
+
+    def write(self, x: Vector) -> None:
+        torch.nn.utils.vector_to_parameters(torch.tensor(x), self.trained)
 
     @torch.no_grad()
     def loss(self) -> float:
@@ -97,12 +107,13 @@ class StandIn(Learner):
         self.trained, self.optimizer = list(self.model), torch.optim.AdamW(self.model.parameters())
         torch.manual_seed(own[0])
 
-    def step(self, progress: float) -> None:
+    def step(self, progress: float) -> float:
         noise = (1 - progress) * 1e-4 * torch.randn(64, 4096)
         for each in self.trained if progress < 1 else ():
             each.data[::64] += noise
         time.sleep(1.0)
         self.optimizer.step()
+        return 0.0
 
     def loss(self) -> float:
         return 0.0
@@ -116,29 +127,8 @@ def on_one_machine(task: Task, own: Sequence[int]) -> float:
     return learner.loss()
 
 
-def diloco(task: Task, sent: float, rate: float, momentum: float) -> float:
-    """The loss of DiLoCo (arXiv 2311.08105) with 4 bits a value, in as many rounds as a member's bytes pay for.
-
-    rate, momentum: of the outer optimizer. A round is a ring all-reduce, and its waiting time is not counted.
-    """
+def in_rounds(task: Task, method: str, sent: float) -> float:
+    """The loss of "local" SGD or "diloco" with 4 bits a value, in as many rounds as a member's bytes pay for."""
     learners = [Learner(task, [number]) for number in range(task.members)]
-    common = [each.detach().clone() for each in learners[0].trained]
-    outer = torch.optim.SGD(common, rate, momentum, nesterov=momentum > 0)
-    round_bytes = sum(each.numel() for each in common) * (task.members - 1) / task.members
-    for steps in torch.arange(task.steps).tensor_split(max(1, min(task.steps, round(sent / round_bytes)))):
-        for learner in learners:
-            for step in steps.tolist():
-                learner.step(step / task.steps)
-        for number, each in enumerate(common):
-            each.grad = torch.stack([_in_4_bits(each - one.trained[number].data) for one in learners]).mean(0)
-        outer.step()
-        for learner in learners:
-            for own, each in zip(learner.trained, common, strict=True):
-                own.data.copy_(each)
+    rounds.train(learners, task.steps, sent, INT4, outer=rounds.OUTER[method])
     return learners[0].loss()
-
-
-def _in_4_bits(values: torch.Tensor) -> torch.Tensor:
-    blocks = torch.nn.functional.pad(values.flatten(), (0, -values.numel() % 256)).view(-1, 256)
-    scales = blocks.abs().amax(1, keepdim=True).clamp(min=1e-30) / 7
-    return ((blocks / scales).round() * scales).flatten()[: values.numel()].view_as(values)

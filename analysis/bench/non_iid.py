@@ -10,76 +10,88 @@
     iid          three members, as a control
 
 Each row gives the mean accuracy over the seeds, in %. "all data" is one model that makes as many steps as a member, on
-batches as large as those of all members together. "federated" is the better of FedAvg and SCAFFOLD, where a member
-uploads as many bytes as with gossip. The built-in trainer is simulated, and PyTorch members are live.
+batches as large as those of all members together. "federated" is the better of FedAvg and SCAFFOLD, at 4 bits a value
+and as many bytes as gossip sends. The built-in trainer is simulated, and PyTorch members are live.
 `--trainers torch-simulated` runs the same PyTorch loops in the simulator, on `lan` with steps of 20 ms.
 """
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import itertools
 import json
 import statistics
 import sys
-from pathlib import Path
+from typing import Any
 
+import _paths  # noqa: F401
 import numpy as np
-from non_iid_tasks import BATCH, NORMS, SPLITS, Row, federated, shards_of
+from baselines import rounds
+from baselines.packing import INT4
+from non_iid_tasks import BATCH, NORMS, SPLITS, Row, shards_of
+from script import ArgumentParser, Option, main_of, some_of
 
-from gossip.errors import SpecError
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
-
-sys.path.append(str(Path(__file__).parents[1]))
-from rows import record
 
 # Modules; the first one needs no PyTorch.
 TRAINERS = {"built-in": "non_iid_built_in", "torch": "non_iid_torch", "torch-simulated": "non_iid_torch"}
 
 
-def measure(row: Row, rule: Rule, with_pooled: bool, with_federated: bool) -> dict[str, float]:
+def without_gossip(row: Row, method: str, sent: float = 0.0) -> float:
+    """The accuracy in % of "pooled", "fedavg" or "scaffold". sent: the bytes that a member may send."""
+    learner_of, shards = importlib.import_module(TRAINERS[row.trainer]).Learner, shards_of(row)
+    if method == "pooled":
+        first = learner_of(row, 0, np.concatenate(shards), BATCH * len(shards))
+        for step in range(row.steps):
+            first.step(step / row.steps)
+    else:
+        first, *_ = members = [learner_of(row, *each) for each in enumerate(shards)]
+        is_scaffold = method == "scaffold"
+        rounds.train(members, row.steps, sent, INT4, control_variates=is_scaffold, is_statistic=first.is_statistic())
+    return 100 * first.accuracy()
+
+
+def measure(row: Row, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
     """Accuracies in %, and megabytes that a member has sent."""
-    trainer, shards = importlib.import_module(TRAINERS[row.trainer]), shards_of(row)
-    accuracy, sent = trainer.swarm(row, rule)
+    accuracy, sent = importlib.import_module(TRAINERS[row.trainer]).swarm(row, rule)
     found = {"gossip": 100 * accuracy, "MB": sent / 1e6}
     if with_pooled:
-        together = trainer.Learner(row, 0, np.concatenate(shards), BATCH * len(shards))
-        for _ in range(row.steps):
-            together.step()
-        found = {"all data": 100 * together.accuracy()} | found
+        found = {"all data": without_gossip(row, "pooled")} | found
     if with_federated:
-        found["federated"] = 100 * max(
-            federated([trainer.Learner(row, *each) for each in enumerate(shards)], row.steps, sent, has_variates)
-            for has_variates in (False, True)
-        )
+        found["federated"] = max(without_gossip(row, method, sent) for method in ("fedavg", "scaffold"))
     return found
 
 
+def figures(method: str, megabytes: float = 0.0, **row: Any) -> dict[str, float]:
+    """One run of the benchmark. megabytes: that a member of a rival method may send. row: fields of `Row`."""
+    if method != "gossip":
+        return {"accuracy": without_gossip(Row(**row), method, 1e6 * megabytes)}
+    found = measure(Row(**row), Rule())
+    return {"accuracy": found["gossip"], "MB": found["MB"]}
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--trainers", nargs="+", choices=list(TRAINERS), default=["built-in", "torch"])
-    parser.add_argument("--splits", nargs="+", choices=list(SPLITS), default=list(SPLITS))
-    parser.add_argument("--norms", nargs="+", choices=NORMS, default=list(NORMS))
-    parser.add_argument("--steps", nargs="+", type=int, default=[400, 1600], help="of each member")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
-    parser.add_argument("--data", choices=["cifar10-jpg", "mnist"], default="cifar10-jpg")
-    parser.add_argument("--no-federated", action="store_true", help="leave out FedAvg and SCAFFOLD: half the time")
-    parser.add_argument("--json", action="store_true", help="all runs as JSON, in the last line")
-    parser.add_argument("--no-pooled", action="store_true", help="leave out the model that trains on all data")
-    parser.add_argument("--set", nargs="+", action="extend", default=[], metavar="NAME=VALUE", help="fields of Rule")
+    parser = ArgumentParser(
+        __doc__,
+        trainers=Option(["built-in", "torch"], choices=list(TRAINERS)),
+        splits=some_of(SPLITS),
+        norms=some_of(NORMS),
+        steps=Option([400, 1600], "of each member"),
+        seeds=[11, 12, 13],
+        data=Option("cifar10-jpg", choices=["cifar10-jpg", "mnist"]),
+        no_federated=Option(False, "leave out FedAvg and SCAFFOLD: half the time"),
+        no_pooled=Option(False, "leave out the model that trains on all data"),
+        set=Option([], "fields of Rule", action="extend", metavar="NAME=VALUE"),
+        json=False,
+    )
     given, runs = parser.parse_args(), []
-    try:
-        rule = with_overrides(Rule(), changes := parse_overrides(given.set))
-    except SpecError as error:
-        parser.error(str(error))
+    rule = with_overrides(Rule(), parse_overrides(given.set))
     for trainer, split, norm, steps in itertools.product(given.trainers, given.splits, given.norms, given.steps):
         rows, found = [Row(trainer, given.data, split, norm, steps, seed) for seed in given.seeds], []
         for row in rows:
             found.append(measure(row, rule, not given.no_pooled, not given.no_federated))
             runs.append(row._asdict() | found[-1])
-            record("non_iid", "live" if trainer == "torch" else "simulated", runs[-1] | {"set": changes})
             print(f"  seed {row.seed}: {found[-1]['gossip']:.1f} %", file=sys.stderr, flush=True)
         means = "  ".join(f"{key} {statistics.fmean(each[key] for each in found):5.1f}" for key in found[0])
         print(f"{trainer:8}  {split:12}  {norm:5}  {steps:5} steps  {means}", flush=True)
@@ -88,4 +100,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -9,10 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import _paths  # noqa: F401
 import numpy as np
 import torch
 from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, dataset_of, shards_of
 from numpy.typing import NDArray
+from simulated import mean_sent, simulate
 from torch import nn
 
 import gossip.torch
@@ -21,12 +23,10 @@ from gossip.mixing.config import PolicyConfig
 from gossip.observe import read_events
 from gossip.rule import Rule
 from gossip.sim.conditions import PRESETS
-from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
-from gossip.ui.listener import SimulationListener
 
 RATE, PATIENCE_S = 0.001, 1800.0
 
@@ -36,7 +36,7 @@ def _inputs(images: NDArray[np.uint8]) -> torch.Tensor:
 
 
 class Learner:
-    """As non_iid_tasks.py describes it."""
+    """A `Member` of baselines/rounds.py."""
 
     def __init__(self, row: Row, number: int, shard: Shard, batch: int = BATCH) -> None:
         torch.set_num_threads(1)
@@ -51,17 +51,22 @@ class Learner:
             nn.Conv2d(FILTERS[0], FILTERS[1], 3, 2, 1), norm(FILTERS[1]), nn.ReLU(),
             nn.Flatten(), nn.Linear(FILTERS[1] * height * width // 16, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10),
         )  # fmt: skip
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=RATE)
+        self._rate = RATE * row.rate_factor
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=self._rate)
         self._tensors = [*self.model.parameters(), *(each for each in self.model.buffers() if each.is_floating_point())]
         self._draw = np.random.default_rng([row.seed, number])
 
-    def step(self) -> float:
+    def step(self, progress: float | None = None) -> float:
+        """With `progress`, the rate falls at the end of the run, as gossip's rule makes it fall in a swarm."""
+        group = self.optimizer.param_groups[0]
+        if progress is not None:
+            group["lr"] = self._rate * min(1, (1 - progress) / Rule().annealing)
         chosen, data = self._draw.choice(self._shard, self._batch), self._data
         self.optimizer.zero_grad()
         labels = torch.tensor(data.train_labels[chosen].astype(np.int64))
         nn.functional.cross_entropy(self.model(_inputs(data.train_images[chosen])), labels).backward()
         self.optimizer.step()
-        return RATE
+        return group["lr"]
 
     def read(self) -> Vector:
         return torch.cat([each.detach().flatten() for each in self._tensors]).numpy()
@@ -71,8 +76,8 @@ class Learner:
         for each, part in zip(self._tensors, parts, strict=True):
             each.data.copy_(part.view_as(each))
 
-    def learnt(self) -> NDArray[np.bool_]:
-        return np.concatenate([np.full(each.numel(), each.requires_grad) for each in self._tensors])
+    def is_statistic(self) -> NDArray[np.bool_]:
+        return np.concatenate([np.full(each.numel(), not each.requires_grad) for each in self._tensors])
 
     def accuracy(self) -> float:
         self.model.eval()
@@ -86,15 +91,8 @@ def _member(row: Row, rule: Rule, number: int, shared: Any, folder: Path) -> Non
     all_are_ready, tickets, accuracies = shared
     learner, members = Learner(row, number, shards_of(row)[number]), SPLITS[row.split]
     ticket = tickets.get(timeout=PATIENCE_S) if number else ""
-    with gossip.torch.join(
-        learner.model,
-        learner.optimizer,
-        ticket,
-        steps=row.steps * members,
-        listen="tcp://127.0.0.1:0",
-        folder=folder,
-        rule=rule,
-    ) as joined:
+    options = {"steps": row.steps * members, "listen": "tcp://127.0.0.1:0", "folder": folder, "rule": rule}
+    with gossip.torch.join(learner.model, learner.optimizer, ticket, **options) as joined:
         for _ in range(0 if number else members - 1):
             tickets.put(joined.ticket)
         all_are_ready.wait(PATIENCE_S)
@@ -112,13 +110,9 @@ def _simulated(row: Row, rule: Rule) -> tuple[float, float]:
     shards, tuning = shards_of(row), Tuning(policy=PolicyConfig(rule=rule))
     loops = UserLoops(loop_of, tuning.policy)
     experiment = loop_experiment(loop_of(0).model, row.steps * len(shards), "non-iid")
-    plan = Plan(
-        nodes=len(shards), seed=row.seed, conditions=PRESETS["lan"], step_s=STEP_S, together=True, tuning=tuning
-    )
-    with tempfile.TemporaryDirectory() as folder:
-        console = SimulationListener(experiment.name, None)
-        nodes = Simulation(experiment, plan, run_dir=Path(folder), console=console, loops=loops).run()["nodes"]
-    return statistics.fmean(node["accuracy"] for node in nodes), statistics.fmean(node["bytes_sent"] for node in nodes)
+    plan = {"nodes": len(shards), "seed": row.seed, "conditions": PRESETS["lan"], "step_s": STEP_S, "tuning": tuning}
+    result = simulate(experiment, loops, together=True, **plan)
+    return result["accuracy_mean"], mean_sent(result)
 
 
 def swarm(row: Row, rule: Rule) -> tuple[float, float]:

@@ -16,7 +16,6 @@ two parts need an idle machine. `python analysis/caltech101.py` has the accuracy
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import random
@@ -30,12 +29,15 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import _paths  # noqa: F401
 import numpy as np
+from script import ArgumentParser, Option, main_of, some_of
 
 import gossip
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.data.store import Dataset, cache_folder, load_dataset
+from gossip.errors import DataError
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.sim.machine import Machine, Timing
@@ -60,6 +62,15 @@ PREPARE = (
     "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
     "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
 )
+
+
+def caltech(folder: Path) -> Path:
+    """Unpack Caltech-101 into the folder, and return the parent of its classes. Raises DataError without it."""
+    archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
+    if archive is None:
+        raise DataError("found no photos: expected GOSSIP_DATA/caltech101-subset/*.zip, with a folder for each class")
+    shutil.unpack_archive(archive, folder / "data")
+    return next((folder / "data").rglob("*.jpg")).parents[1]
 
 
 def shuffled(data: Path, seed: int) -> list[list[Path]]:
@@ -219,21 +230,17 @@ def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     return found
 
 
+def figures(seed: int, backbone: str) -> dict[str, float]:
+    """One run of the benchmark."""
+    with tempfile.TemporaryDirectory() as folder:
+        return accuracy(caltech(Path(folder)), backbone, seed, Path(folder))
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path)
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--backbones", nargs="+", choices=BACKBONES, default=list(BACKBONES))
+    parser = ArgumentParser(__doc__, data=Option(type=Path), only=some_of(PARTS), seeds=3, backbones=some_of(BACKBONES))
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        data = given.data
-        if data is None:
-            archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
-            if archive is None:
-                parser.error("GOSSIP_DATA names no folder with caltech101-subset in it; give --data")
-            shutil.unpack_archive(archive, Path(scratch, "data"))
-            data = next(Path(scratch, "data").rglob("*.jpg")).parents[1]
+        data = given.data or caltech(Path(scratch))
         for part in given.only:
             for backbone in {"live": [BEST], "scale": [FAST]}.get(part, given.backbones):
                 runs = []
@@ -251,4 +258,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

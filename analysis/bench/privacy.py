@@ -1,7 +1,7 @@
 """What does --epsilon cost, and what does it protect?
 
     pip install 'gossip-sgd[tables]'
-    python analysis/bench/privacy.py [--only PART ...] [--seeds 1 2 3] [--epsilon 8] [--tables NAME ...]
+    python analysis/run.py private-photos private-tables private-attacks
 
     photos  ten classes of Caltech-101, drawn by the seed, with 24 photos to train on and 6 to test with. Members have
             disjoint or the same classes; in "mixed" three of the four are private. In "uneven", two private members
@@ -18,13 +18,10 @@ Data are read and released as by `gossip node`, and swarms are simulated. Seeds 
 
 from __future__ import annotations
 
-import argparse
 import math
 import os
 import random
-import shutil
 import statistics
-import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -33,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pretrained import BEST, copy, shuffled
+from pretrained import BEST, caltech, copy, shuffled
 
 from gossip.data.sources.features import of_new_rows
 from gossip.data.sources.scaling import scaled
@@ -53,10 +50,6 @@ from gossip.spec.run_settings import run_settings
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from rows import record
-
-PARTS, TABLES = ("photos", "bad", "tables", "attack", "audit"), ("magic", "mushroom", "ring", "twonorm", "penbased")
 FALSE_SUMS, CLASSES, TRAINED = "false sums", 10, 24
 SHADOWS, FALSE_POSITIVES = 256, 0.01
 CONFIDENCE = 0.95
@@ -166,8 +159,8 @@ def on_table(name: str, budget: Budget, seed: int, steps: int, folder: Path) -> 
         experiment, accuracy = trained(paths, [each] * 3, (), seed, steps)
         columns, labels = experiment.recipe.columns or (), [*map(experiment.recipe.classes.index, cells["label"])]
         rows = scaled(of_new_rows([each[0] for each in columns], cells, name), columns)
-        found[f"{name}, {kind}"] = accuracy(rows, np.array(labels))
-    return found
+        found[kind] = accuracy(rows, np.array(labels))
+    return found | {"cost": found["plain"] - found["private"], "rows": len(lines)}
 
 
 def attack(features: np.ndarray, labels: np.ndarray, budget: Budget, seed: int) -> Figures:
@@ -243,41 +236,11 @@ def _at_most(errors: np.ndarray) -> float:
     return float(binomtest(int(errors.sum()), len(errors)).proportion_ci(CONFIDENCE).high)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, help="a folder of classes; by default Caltech-101 from GOSSIP_DATA")
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--tables", nargs="+", default=TABLES)
-    parser.add_argument("--steps", type=int, default=3_000, help="of each member with a table")
-    parser.add_argument("--epsilon", type=float, default=8.0)
-    given = parser.parse_args()
-    budget, data = Budget(given.epsilon), given.data
-    with tempfile.TemporaryDirectory() as scratch:
-        if data is None and {*given.only} - {"tables", "audit"}:
-            archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
-            if archive is None:
-                parser.error("GOSSIP_DATA names no folder with caltech101-subset in it; give --data")
-            shutil.unpack_archive(archive, Path(scratch, "data"))
-            data = next(Path(scratch, "data").rglob("*.jpg")).parents[1]
-        for part in given.only:
-            runs: list[Figures] = []
-            for seed in given.seeds:
-                print(f"{part}, seed {seed}", file=sys.stderr)
-                folder, found = Path(tempfile.mkdtemp(dir=scratch)), {}
-                if part == "tables":
-                    for name in given.tables:
-                        found |= on_table(name, budget, seed, given.steps, folder)
-                else:
-                    found = audit(budget) if part == "audit" else on_photos(part, data, budget, seed, folder)
-                runs.append(found)
-                settings = {"part": part, "seed": seed, "epsilon": given.epsilon, "table_steps": given.steps}
-                record("privacy", "simulated", settings | found)
-            for key in runs[0]:
-                values = [run[key] for run in runs]
-                each = " ".join(f"{value:.1f}" for value in values)
-                print(f"{part:8}{key:24}{statistics.median(values):6.1f}   ({each})", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+def figures(seed: int, part: str, table: str = "", epsilon: float = 8.0, steps: int = 3_000) -> Figures:
+    """One run of the benchmark. steps: of each member with a table."""
+    if part == "audit":
+        return audit(Budget(epsilon))
+    with tempfile.TemporaryDirectory() as folder:
+        if part == "tables":
+            return on_table(table, Budget(epsilon), seed, steps, Path(folder))
+        return on_photos(part, caltech(Path(folder)), Budget(epsilon), seed, Path(folder))

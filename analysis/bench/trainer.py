@@ -24,18 +24,18 @@ reaches with data in the L1 cache.
 
 from __future__ import annotations
 
-import argparse
+import functools
 import itertools
-import json
 import shutil
 import statistics
-import sys
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Sequence
+from typing import Any
 
+import _paths  # noqa: F401
 import numpy as np
 from numba import njit
+from script import ArgumentParser, Option, main_of, report, some_of
+from timing import Step, paired, seconds_of
 from torch_twin import TorchTwin, normalised, torch
 
 from gossip.data.store import Dataset
@@ -63,36 +63,8 @@ RATE, MOMENTUM, DECAY = 1e-3, 0.9, 1e-4
 GRADIENT_ERROR_MAX = {0: 1e-5, 2: 1e-5, 4: 1e-4}  # by m of F(m x m, 3 x 3)
 KINKED_ERROR_MAX = 3e-2
 KINKED_BATCHES = 3
-TURN_S = 0.05
 REFERENCE_BATCH = 32
 SAMPLES = 2048
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """One line of the table; times are of one step."""
-
-    model: str
-    batch: int
-    threads: int
-    ratio: float
-    samples_per_s: float
-    batch_speedup: float  # samples per second over those at REFERENCE_BATCH
-    gflops: float
-    peak_gflops: float
-    gradient_error: float
-    torch_gradient_error: float
-    kinked_error: float
-    torch_kinked_error: float
-    ours_ms: float
-    torch_ms: float
-    spread: tuple[float, float]  # quartiles of the ratios
-    layout: str
-    winograd: int
-    compiled: dict[str, float] | str | None  # the comparison with torch.compile, or why there is none
-
-
-Step = Callable[[], object]
 
 
 # -- Ours -------------------------------------------------------------------------------------------------
@@ -217,49 +189,15 @@ def _tiles(left, right, out, steps, times):
         )  # fmt: skip
 
 
+@functools.cache
 def peak_gflops() -> float:
     """What the micro-kernel reaches while its operands stay in the L1 cache; the best of several tries."""
     steps, times = 64, 20_000
     left, right = np.ones(ROWS * steps, np.float32), np.ones(VECTORS * steps * LANES, np.float32)
     out = np.empty(ROWS * VECTORS * LANES, np.float32)
     _tiles(left, right, out, steps, 1)
-    return max(
-        2
-        * ROWS
-        * VECTORS
-        * LANES
-        * steps
-        * times
-        / 1e9
-        / seconds_of(lambda: _tiles(left, right, out, steps, times), 1, 1)
-        for _ in range(10)
-    )
-
-
-def seconds_of(step: Step, count: int, threads: int) -> float:
-    """Seconds per step, over `count` steps."""
-    clock = time.thread_time if threads == 1 else time.perf_counter
-    began = clock()
-    for _ in range(count):
-        step()
-    return (clock() - began) / count
-
-
-def paired(first: Step, second: Step, threads: int, rounds: int) -> list[tuple[float, float]]:
-    """Seconds per step of both, round by round. Each turn begins with an untimed step that warms the caches."""
-    counts = []
-    for step in (first, second):
-        step()
-        counts.append(max(1, round(TURN_S / max(1e-6, seconds_of(step, 3, threads)))))
-    found = []
-    for number in range(rounds):
-        turns = [(first, counts[0], 0), (second, counts[1], 1)]
-        seconds = [0.0, 0.0]
-        for step, count, which in turns if number % 2 else reversed(turns):
-            step()
-            seconds[which] = seconds_of(step, count, threads)
-        found.append((seconds[0], seconds[1]))
-    return found
+    seconds = min(seconds_of(lambda: _tiles(left, right, out, steps, times), 1, 1) for _ in range(10))
+    return 2e-9 * ROWS * VECTORS * LANES * steps * times / seconds
 
 
 def batch_speedup(ours: Ours, reference: Ours, threads: int, rounds: int) -> float:
@@ -276,8 +214,10 @@ def fastest(steps: dict[str, Step], threads: int) -> str:
     return min(best, key=lambda name: best[name])
 
 
-def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, peak: float, with_compile: bool) -> Row:
-    """Raises SystemExit where our gradient is wrong: the speed of a wrong kernel means nothing."""
+def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, with_compile: bool) -> dict[str, Any]:
+    """Times are of one step. Raises SystemExit where our gradient is wrong: its speed would mean nothing."""
+    flush_denormals()
+    torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
     texts, settings = preset_layers(name), (SHAPES[name], batch, threads, winograd)
     error, torch_error = gradient_errors(Ours(without_kinks(texts), *settings), 1)
@@ -303,26 +243,26 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, pea
     speedup = 1.0
     if batch != REFERENCE_BATCH:
         speedup = batch_speedup(ours, Ours(texts, SHAPES[name], REFERENCE_BATCH, threads, winograd), threads, rounds)
-    return Row(
-        name,
-        batch,
-        threads,
-        statistics.median(ratios),
-        batch / seconds,
-        speedup,
-        2e-9 * products(ours.layers) * batch / seconds,
-        threads * peak,
-        error,
-        torch_error,
-        kinked_error,
-        torch_kinked_error,
-        1e3 * seconds,
-        1e3 * statistics.median(theirs for _, theirs in times),
-        (quartiles[0], quartiles[2]),
-        layout,
-        winograd,
-        compare_compiled(ours, threads, rounds) if with_compile and name in COMPILED else None,
-    )
+    return {
+        "model": name,
+        "batch": batch,
+        "threads": threads,
+        "ratio": statistics.median(ratios),
+        "samples_per_s": batch / seconds,
+        "batch_speedup": speedup,
+        "gflops": 2e-9 * products(ours.layers) * batch / seconds,
+        "peak_gflops": threads * peak_gflops(),
+        "gradient_error": error,
+        "torch_gradient_error": torch_error,
+        "kinked_error": kinked_error,
+        "torch_kinked_error": torch_kinked_error,
+        "ours_ms": 1e3 * seconds,
+        "torch_ms": 1e3 * statistics.median(theirs for _, theirs in times),
+        "spread": (quartiles[0], quartiles[2]),
+        "layout": layout,
+        "winograd": winograd,
+        "compiled": compare_compiled(ours, threads, rounds) if with_compile and name in COMPILED else None,
+    }
 
 
 def compare_compiled(ours: Ours, threads: int, rounds: int) -> dict[str, float] | str:
@@ -339,47 +279,27 @@ def compare_compiled(ours: Ours, threads: int, rounds: int) -> dict[str, float] 
     return {"ratio": ratio, "torch_ms": 1e3 * statistics.median(theirs for _, theirs in times), "layout": layout}
 
 
-# -- The command ------------------------------------------------------------------------------------------------
-
-
-def show(row: Row) -> str:
-    compiled = row.compiled
-    beside = "" if compiled is None else f"; {compiled}" if isinstance(compiled, str) else ""
-    if isinstance(compiled, dict):
-        beside = f"; torch.compile {compiled['ratio']:.2f} ({compiled['torch_ms']:.2f} ms, {compiled['layout']})"
-    return (
-        f"{row.model:16} batch {row.batch:3}, {row.threads} thread(s): {row.ratio:.2f} "
-        f"({row.spread[0]:.2f}-{row.spread[1]:.2f}) of PyTorch; {row.ours_ms:.3f} ms, PyTorch {row.torch_ms:.3f} ms "
-        f"({row.layout}); {row.samples_per_s:,.0f} samples/s, {row.batch_speedup:.2f} of batch {REFERENCE_BATCH}, "
-        f"{row.gflops:.0f} of {row.peak_gflops:.0f} GFLOP/s; "
-        f"gradient error {row.gradient_error:.1e}, PyTorch's {row.torch_gradient_error:.1e}, "
-        f"with kinks {row.kinked_error:.1e} and {row.torch_kinked_error:.1e}{beside}"
-    )
+def figures(seed: int, model: str, batch: int) -> dict[str, float]:
+    """One run of the benchmark. Times do not depend on the data, so the seed only numbers the repetition."""
+    found = measure(model, batch, threads=1, winograd=4, rounds=9, with_compile=False)
+    return {name: found[name] for name in ("ratio", "ours_ms", "torch_ms")}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--models", nargs="+", choices=SHAPES, default=list(SHAPES))
-    parser.add_argument("--batches", nargs="+", type=int, default=[32, 128])
-    parser.add_argument("--threads", nargs="+", type=int, default=[1])
-    parser.add_argument("--winograd", type=int, choices=(0, 2, 4), default=4, help="m of F(m x m, 3 x 3)")
-    parser.add_argument("--rounds", type=int, default=31, help="turns of each side")
-    parser.add_argument("--quick", action="store_true", help="7 rounds, and no torch.compile")
-    parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
-    flush_denormals()
-    torch.set_flush_denormal(True)
-    torch.set_num_threads(1)
-    peak, rows = peak_gflops(), []
-    rounds = 7 if options.quick else options.rounds
-    for threads in options.threads:
-        for name in options.models:
-            for batch in options.batches:
-                rows.append(measure(name, batch, threads, options.winograd, rounds, peak, not options.quick))
-                print(show(rows[-1]), file=sys.stderr if options.json else sys.stdout, flush=True)
-    if options.json:
-        print(json.dumps({"rows": [asdict(row) for row in rows]}, indent=2))
+    options = ArgumentParser(
+        __doc__,
+        models=some_of(SHAPES),
+        batches=[32, 128],
+        threads=[1],
+        winograd=Option(4, "m of F(m x m, 3 x 3)", choices=(0, 2, 4)),
+        rounds=Option(31, "turns of each side"),
+        quick=Option(False, "7 rounds, and no torch.compile"),
+        json=False,
+    ).parse_args()
+    common = options.winograd, 7 if options.quick else options.rounds, not options.quick
+    cases = itertools.product(options.threads, options.models, options.batches)
+    report((measure(name, batch, threads, *common) for threads, name, batch in cases), options.json)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

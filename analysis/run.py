@@ -1,0 +1,90 @@
+"""Runs the benchmarks of RESULTS.md, keeps their raw rows in results/, and rewrites the tables and headlines.
+
+    python analysis/run.py NAME ...     measure what is missing or older than the code; with --again, everything
+    python analysis/run.py              only rewrite the documents from the rows
+    python analysis/run.py --stale      list the tables that are older than the code which they measure
+    python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
+
+An interrupted benchmark keeps its finished cells. Live runs need an idle machine, and run one at a time.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Sequence
+from concurrent.futures import as_completed
+from pathlib import Path
+
+from benchmarks import documents, rows
+from benchmarks.benchmark import Benchmark, Case
+from benchmarks.catalog import BENCHMARKS, BYTES
+from lab import save
+from script import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
+
+sys.path.append(str(Path(__file__).parent / "bench"))
+
+
+def measure(benchmark: Benchmark, cases: Sequence[Case]) -> None:
+    """Replace the rows of these cases, and delete those of cases that the table no longer has."""
+    progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
+    live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
+    for group, processes in (([case for case in cases if case not in live], 0), (live, 1)):
+        workers = pool(processes)
+        try:
+            for future in as_completed([workers.submit(benchmark.measure, case) for case in group]):
+                *_, last = new = future.result()
+                others = [case for case in benchmark.cases() if case != last.case]
+                rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in others] + new)
+                progress(f"{(left := left - 1)} left; {line_of(last.case | last.tuned)}: {line_of(last.figures)}")
+        finally:
+            workers.shutdown(cancel_futures=True)
+
+
+def repeat(benchmarks: Sequence[Benchmark], count: int) -> bool:
+    """Whether each figure of so many random rows comes out again, within the width of its range over the seeds."""
+    kept = [(each, row) for each in benchmarks for row in rows.read(each.name) if row.seed in each.seeds]
+    verdicts = []
+    for benchmark, row in random.sample(kept, min(count, len(kept))):
+        print(f"{benchmark.name}, seed {row.seed}: {line_of(row.case | row.tuned)}", flush=True)
+        for name, now in benchmark.run(row.case, row.seed, row.tuned).figures.items():
+            seen = [each.figures[name] for each in benchmark.runs_of(row.case, rows.read(benchmark.name))]
+            verdicts.append(abs(now - row.figures[name]) <= max(seen) - min(seen))
+            verdict = "agrees" if verdicts[-1] else "DIFFERS"
+            print(f"  {name}: {now:g} {verdict}; kept {row.figures[name]:g}, seeds {min(seen):g} to {max(seen):g}")
+    return bool(verdicts) and all(verdicts)
+
+
+def main() -> None:
+    parser = ArgumentParser(
+        __doc__,
+        names=Argument([], ", ".join(BENCHMARKS), nargs="*", metavar="NAME"),
+        again=Option(False, "also measure what is up to date"),
+        stale=Option(False, "the exit status is 1 if there are any"),
+        repeat=Option(None, "the exit status is 1 if one differs", type=int, metavar="ROWS"),
+    )
+    options = parser.parse_args()
+    if unknown := [name for name in options.names if name not in BENCHMARKS]:
+        parser.error(f"{unknown[0]!r}: expected one of {', '.join(BENCHMARKS)}")
+    if options.repeat is not None and options.repeat < 1:
+        parser.error(f"--repeat {options.repeat}: expected a number from 1")
+    if options.again and not options.names:
+        parser.error("--again: expected the names of the benchmarks to measure")
+    chosen = [BENCHMARKS[name] for name in options.names or BENCHMARKS]
+    if options.stale:
+        stale = [each.name + "\n" for each in chosen if each.stale_cases()]
+        sys.stdout.writelines(stale)
+        sys.exit(1 if stale else 0)
+    if options.repeat:
+        sys.exit(0 if repeat(chosen, options.repeat) else 1)
+    for benchmark in chosen if options.names else ():
+        measure(benchmark, benchmark.cases() if options.again else benchmark.stale_cases())
+        print(documents.table(benchmark), end="\n\n", flush=True)
+    for path in documents.DOCUMENTS:
+        path.write_text(documents.generated(path), encoding="utf-8", newline="\n")
+    if BYTES in chosen:
+        save(documents.plot(), rows.FOLDER / "frontier.png")
+
+
+if __name__ == "__main__":
+    main_of(main)
