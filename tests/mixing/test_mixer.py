@@ -238,7 +238,16 @@ def test_blocks_mixed_after_the_count_was_saved_are_offered_all_the_same(monkeyp
 
 
 def test_warming_up_leaves_nothing_behind() -> None:
+    """A loop may warm up while another in its process has an exchange in flight. That one must end as it would have."""
+    (i, j), (same_i, same_j) = two_nodes(8), two_nodes(8)
+    same_i.exchange_with(same_j)
+    request = i.offer()
+    assert request is not None
     warm_up()
+    i.apply(request, j.respond(request)[0])
+    assert np.array_equal(i.x, same_i.x)
+    assert np.array_equal(j.x, same_j.x)
+    assert i.mixer.statistics() == same_i.mixer.statistics()
 
 
 def test_a_joiner_takes_state_and_ranges_from_a_donor() -> None:

@@ -94,6 +94,19 @@ def test_a_providers_link_is_no_vpn(monkeypatch: pytest.MonkeyPatch, name: str, 
     assert bool(interfaces.hidden_by_vpn()) == is_vpn
 
 
+TUNNELS = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "NordLynx", "Mullvad")
+
+
+@pytest.mark.parametrize("name", [*TUNNELS, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
+def test_a_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """Windows reports no flags, and a TAP device is not point-to-point. "tun" or "tap" within a name means nothing."""
+    found = [(name, ipaddress.ip_address("10.8.0.2")), ("eth0", ipaddress.ip_address("3000::10"))]
+    monkeypatch.setattr(interfaces, "_addresses", lambda: found)
+    monkeypatch.setattr(interfaces, "outgoing_address", lambda: "10.8.0.2")
+    monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(flags="")})
+    assert interfaces.vpn_interface() == (name if name in TUNNELS else "")
+
+
 def test_a_ticket_with_a_homes_ipv6_address_gets_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.net.address_notes.virtual_network", str)
     assert "local network only (unless the router lets IPv6" in ticket_note(["[3000::10]:7700,192.168.1.10:7700"])

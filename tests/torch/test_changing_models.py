@@ -179,6 +179,7 @@ def test_an_exchange_leaves_a_waiting_backward_pass_valid() -> None:
     mirror.copy[:] += 0.001
     mirror.sync()
     waiting.backward()
+    assert all(parameter.grad is not None for parameter in model.parameters())
 
 
 def with_waves(seed: int) -> Any:
