@@ -43,8 +43,9 @@ from gossip.commands import (
 )
 from gossip.commands import meet as meeting
 from gossip.commands import ticket as tickets
-from gossip.commands.options import meet, open_port, sample
+from gossip.commands.options import meet, open_port, read_with, sample
 from gossip.commands.sections import SectionedGroup
+from gossip.errors import GossipError, RunIsFinishedError, SpecError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
 
@@ -63,14 +64,11 @@ def _node_name(context: click.Context, option: click.Parameter, name: str | None
     return name
 
 
-def _rate(context: click.Context, option: click.Parameter, rate: str) -> str:
-    from gossip.errors import SpecError
+def _rate(rate: str) -> str:
     from gossip.spec.units import bytes_per_s_of
 
-    try:
-        _ = rate and bytes_per_s_of(rate)
-    except SpecError as error:
-        raise click.BadParameter(str(error)) from error
+    if rate:
+        bytes_per_s_of(rate)
     return rate
 
 
@@ -78,7 +76,7 @@ upload = click.option(
     "--upload",
     default="",
     metavar="RATE",
-    callback=_rate,
+    callback=read_with(_rate),
     help='Upload limit per node, such as "1 mbit/s".  [default: none]',
 )
 
@@ -195,7 +193,6 @@ def node(
     Example, for days on an unattended machine: gossip node experiment.toml --detach
     """
     from gossip.data.sources.opening import is_own_data
-    from gossip.errors import SpecError
     from gossip.spec import is_known
     from gossip.spec.private_data import budget_of, no_private_method
     from gossip.ui.console import NodeConsole
@@ -238,7 +235,6 @@ def node(
     if detach:
         background.start(background.words_of(context), ticket, as_json)
         return
-    from gossip.errors import RunIsFinishedError
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped
 
@@ -499,8 +495,6 @@ def _print_whereabouts(run: str) -> None:
 
 def _refuse_failures(result: dict[str, Any]) -> None:
     """Raises GossipError where a node failed by itself, even if all others finished."""
-    from gossip.errors import GossipError
-
     if failed := result["failed"]:
         raise GossipError(
             f"{len(failed)} of {len(result['nodes'])} nodes failed: {', '.join(failed)}; more in {result['run']}/nodes/"

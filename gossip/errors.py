@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
 from gossip.platforms.files import path_advice
 
 __all__ = [
@@ -76,3 +80,12 @@ def cause(error: Exception) -> str:
     """The error as text for the user: the system's message without error number and path, which our own message has."""
     advice = path_advice(str(error.filename)) if isinstance(error, OSError) and error.filename else ""
     return advice or getattr(error, "strerror", None) or str(error)
+
+
+@contextmanager
+def writing_to(path: Path | str, remedy: str) -> Iterator[None]:
+    """Turn an OSError in the block into a SpecError that names the path, the cause and what the user can do."""
+    try:
+        yield
+    except OSError as error:
+        raise SpecError(f"{path}: cannot be written ({cause(error)}); {remedy}") from error

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.errors import SpecError
+
 if TYPE_CHECKING:
     from gossip.live.auditor import Auditor
     from gossip.net.client import Seen
@@ -42,7 +44,6 @@ def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
 
     Example: gossip audit runs/mnist-mlp 3f9a01c2
     """
-    from gossip.errors import SpecError
     from gossip.live.auditor import Auditor
     from gossip.live.find_swarm import find_swarm
     from gossip.live.status import names_in

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from gossip.errors import GossipError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
 from gossip.platforms.pipes import from_parent
@@ -85,7 +86,6 @@ def start(words: list[str], ticket: str, as_json: bool) -> None:
 def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
     """Stop a node on this machine, and print how it ended. given: as for `the_running_node`. Raises GossipError."""
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
-    from gossip.errors import GossipError
     from gossip.observe import strict_json
     from gossip.runs.node_result import accuracy_note, has_model
 

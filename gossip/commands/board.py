@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import listener
+from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
 
 
@@ -42,8 +43,6 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     The command prints an address with a key in it. Anyone who has it can see and control these runs. To open the page
     from another machine, run ssh -L 7780:localhost:7780 HOST there, and use the same address.
     """
-    from gossip.errors import MissingExtraError, SpecError
-
     try:
         import uvicorn
 

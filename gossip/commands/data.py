@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.errors import DataError, SpecError, cause
 from gossip.platforms import shell
 
 if TYPE_CHECKING:
@@ -91,7 +92,6 @@ def look(source: Path, sheet: Path | None, label: str, as_json: bool) -> None:
     images of each class.
     """
     from gossip.data.chunks import MANIFEST, chunk_name, parse_manifest, samples_in
-    from gossip.errors import DataError, cause
     from gossip.observe import strict_json
     from gossip.spec.experiment import name_of
     from gossip.ui.console import printable
@@ -219,7 +219,6 @@ def verify(folder: Path, as_json: bool) -> None:
     Reads every chunk and compares its checksum.
     """
     from gossip.data.chunks import damaged_chunks
-    from gossip.errors import DataError
     from gossip.observe import strict_json
 
     damaged = dict(damaged_chunks(folder))
@@ -241,7 +240,6 @@ def prepared(
     backbone: as the option has it.
     """
     from gossip.data.sources.preparing import ImageOptions
-    from gossip.errors import DataError
     from gossip.spec.own_data import is_prepared, open_prepared, preparation_of
 
     if is_prepared(source):
@@ -311,7 +309,6 @@ def _account(found: Prepared) -> Account:
 
 def _backbone_of(trained: PortableModel, wish: str, name: str) -> str:
     """The backbone of a model to begin with, or "none". Raises SpecError where the user asks for another."""
-    from gossip.errors import SpecError
     from gossip.spec.photos import wished_backbone
 
     its = trained.backbone or "none"

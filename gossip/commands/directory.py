@@ -12,6 +12,7 @@ import click
 
 from gossip.commands import meet
 from gossip.commands.options import listener
+from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
 
 if TYPE_CHECKING:
@@ -67,7 +68,6 @@ def directory(
     prints: gossip publish RUN --into ADDRESS.
     """
     from gossip.apps.directory.store import EntryStore
-    from gossip.errors import MissingExtraError, SpecError
 
     if meet_port is None and (meet_host or relay_rate is not None or relay_per_day is not None):
         raise click.UsageError("--meet-host, --relay-rate and --relay-per-day are for a meeting point; add --meet-port")

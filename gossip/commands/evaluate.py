@@ -15,7 +15,7 @@ from rich.text import Text
 
 from gossip.commands.held_out import HeldOut, held_out_for
 from gossip.commands.predict_many import write_csv
-from gossip.errors import SpecError, cause
+from gossip.errors import SpecError, writing_to
 from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
@@ -210,10 +210,8 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
     ]
     samples = [each.sample for each in shown]
     images = _photos(samples, held_out.previews) if held_out.previews else held_out.dataset.test_images[samples]
-    try:
+    with writing_to(out, "choose another file"):
         captioned(images, captions).save(out)
-    except OSError as error:
-        raise SpecError(f"{out}: cannot be written ({cause(error)}); choose another file") from error
 
 
 def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:

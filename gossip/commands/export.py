@@ -7,6 +7,8 @@ from pathlib import Path
 
 import click
 
+from gossip.errors import SpecError
+
 
 @click.command()
 @click.argument("model", metavar="RUN|MODEL.safetensors")
@@ -29,7 +31,6 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
 
     Example: gossip export --onnx runs/mnist-mlp mnist.onnx
     """
-    from gossip.errors import SpecError
     from gossip.models.onnx import input_of, save_onnx
     from gossip.observe import strict_json
     from gossip.runs.trained_model import open_model

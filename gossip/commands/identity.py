@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.errors import SpecError
+
 if TYPE_CHECKING:
     from gossip.identity.person import Person
 
@@ -45,7 +47,6 @@ def identity(name: str | None, restores: bool) -> None:
 
 def _restored(before: Person | None) -> Person:
     """The person of the phrase that is typed, or comes through standard input. Raises SpecError."""
-    from gossip.errors import SpecError
     from gossip.identity.person import Person, identity_file
     from gossip.identity.phrase import read_phrase
 

@@ -12,6 +12,7 @@ import click
 
 from gossip.commands import data, experiments
 from gossip.commands.options import sample, warm_up
+from gossip.errors import GossipError
 
 LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal for a bar
 
@@ -66,7 +67,6 @@ def lr_find(
     Example: gossip lr-find experiment.toml --sample 10%
     """
     from gossip.data.store import load_dataset
-    from gossip.errors import GossipError
     from gossip.observe import strict_json, write_atomically
     from gossip.training.building import all_of_the_sample, lone_trainer
     from gossip.training.range_test import growing_rates, range_test, suggest

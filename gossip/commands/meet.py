@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from gossip.errors import SpecError
 from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
 
 if TYPE_CHECKING:
@@ -22,7 +23,6 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 def _amount(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
     if text is None:
         return None
-    from gossip.errors import SpecError
     from gossip.spec.units import bytes_of, bytes_per_s_of
 
     is_rate = option.name == "relay_rate"

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands.data import ProgressLines, backbone, label, preparing
+from gossip.commands.options import read_with
+from gossip.errors import GossipError
 
 if TYPE_CHECKING:
     from gossip.privacy.gaussian import Budget
@@ -25,14 +27,11 @@ def _names(context: click.Context, option: click.Parameter, text: str) -> str:
     return text
 
 
-def _share(context: click.Context, option: click.Parameter, text: str) -> str:
-    from gossip.errors import SpecError
+def _share(text: str) -> str:
     from gossip.spec.units import share_of
 
-    try:
-        _ = text and share_of(text)
-    except SpecError as error:
-        raise click.BadParameter(str(error)) from error
+    if text:
+        share_of(text)
     return text
 
 
@@ -91,7 +90,7 @@ OPTIONS = (
         "--share",
         default="",
         metavar="PERCENT",
-        callback=_share,
+        callback=read_with(_share),
         help=(
             'With DATA: part of your samples that goes to all members, such as "1%". With a backbone, their features '
             "go, which can reveal what a photo shows.  [default: none]"
@@ -151,7 +150,6 @@ def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, ma
 
 def earlier(data: Path) -> Path | None:
     """The newest unfinished run under runs/ that a first machine began with these data, whatever is in them now."""
-    from gossip.errors import GossipError
     from gossip.runs import RunFolder
 
     brought = str(data.expanduser().resolve())

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.errors import SpecError
 from gossip.platforms import shell
 
 if TYPE_CHECKING:
@@ -106,8 +107,6 @@ def set_(setting: str, where: str, key_file: Path | None, as_json: bool) -> None
 
     Example: gossip set lr=0.01 --run runs/mnist-mlp
     """
-    from gossip.errors import SpecError
-
     name, equals, value = setting.partition("=")
     if not equals or name not in ("lr", "samples"):
         raise SpecError(f"{setting}: expected lr=NUMBER or samples=NUMBER")
@@ -170,7 +169,6 @@ def tell_swarm(
     member: name or key of the one to ban; its whole key takes the place of `value`. shown: what to print in the place
     of the command.
     """
-    from gossip.errors import SpecError
     from gossip.live.find_swarm import find_swarm
     from gossip.live.owner_client import check_command, client_of, give_command, key_to_ban, owner_key_of
     from gossip.live.status import names_in

@@ -22,7 +22,7 @@ from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED
 from gossip.data.sources.recognising import is_table
 from gossip.data.sources.source import Oddities, Pictures
 from gossip.data.sources.trees import open_tree
-from gossip.errors import DataError, SpecError, cause
+from gossip.errors import DataError, SpecError, writing_to
 from gossip.platforms import IS_WINDOWS
 from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.prediction import Prediction
@@ -174,10 +174,8 @@ def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
     csv.writer(text, lineterminator="\n").writerows([*map(_text, row)] for row in rows)
     # Without a byte order mark, Excel reads the legacy code page.
     encoding = "utf-8-sig" if IS_WINDOWS and not text.getvalue().isascii() else "utf-8"
-    try:
+    with writing_to(out, "choose another file"):
         write_atomically(out, text.getvalue().encode(encoding, errors="replace"), durable=False)
-    except OSError as error:
-        raise SpecError(f"{out}: cannot be written ({cause(error)}); choose another file") from error
 
 
 def _text(cell: str) -> str:

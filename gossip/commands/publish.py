@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from gossip.commands.options import duration
+from gossip.errors import GossipError, SpecError
 
 if TYPE_CHECKING:
     from gossip.apps.directory.entry import Entry
@@ -105,7 +106,6 @@ def publish(
 
 
 def _run_of(given: str) -> RunFolder:
-    from gossip.errors import SpecError
     from gossip.live.find_swarm import newest_run
     from gossip.runs import RunFolder
 
@@ -119,7 +119,6 @@ def _run_of(given: str) -> RunFolder:
 
 def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> None:
     """Until the run is over."""
-    from gossip.errors import GossipError
     from gossip.live.owner_client import is_over
     from gossip.spec import units
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import duration
+from gossip.errors import SpecError
 
 UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
@@ -115,7 +116,6 @@ def add(
     from gossip.apps.queue.backends import place_of
     from gossip.apps.queue.scheduler import Capacity, ensure, why_never
     from gossip.apps.queue.store import Store
-    from gossip.errors import SpecError
 
     is_ours = place_of(place).has_our_folders
     machine = Capacity.this()
@@ -199,7 +199,6 @@ def log(job: int) -> None:
     import sys
 
     from gossip.apps.queue.store import Store
-    from gossip.errors import SpecError
 
     with Store() as store:
         found = store.job(job)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import sys
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,29 +12,16 @@ import click
 from click.core import ParameterSource
 
 from gossip.commands import data, experiments
+from gossip.commands.options import read_with
+from gossip.errors import SpecError
 
 if TYPE_CHECKING:
     from gossip.sim.bad_members import BadMembers
     from gossip.sim.conditions import Conditions, Partition
 
 
-def _read(reader: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
-    """An option's callback: reads its text with `reader`, and reports a SpecError as a wrong value of this option."""
-
-    def callback(context: click.Context, option: click.Parameter, text: str | None) -> Any:
-        from gossip.errors import SpecError
-
-        try:
-            return None if text is None else reader(text)
-        except SpecError as error:
-            raise click.BadParameter(str(error)) from error
-
-    return callback
-
-
 def _rates(text: str) -> tuple[float, float]:
     """(upload, download) in bytes per second, from "10mbit" for both or "10mbit,50mbit". Raises SpecError."""
-    from gossip.errors import SpecError
     from gossip.spec.units import bytes_per_s_of
 
     up, _, down = text.partition(",")
@@ -77,8 +63,6 @@ def _factor(text: str) -> float:
 
 
 def _churn(text: str) -> float:
-    from gossip.errors import SpecError
-
     try:
         return _share(text.strip().removesuffix("/min"))
     except SpecError as error:
@@ -92,7 +76,6 @@ def _bad(text: str) -> BadMembers:
 
 
 def _partition(text: str) -> Partition:
-    from gossip.errors import SpecError
     from gossip.sim.conditions import Partition
 
     length, _, at = text.partition("@")
@@ -120,31 +103,34 @@ def _partition(text: str) -> Partition:
 )
 @click.option(
     "--bandwidth",
-    callback=_read(_rates),
+    callback=read_with(_rates),
     metavar="RATE",
     help='Bandwidth of each node: "10mbit", or upload and download, "10mbit,50mbit".',
 )
 @click.option(
-    "--delay", callback=_read(_seconds), metavar="TIME", help='One-way delay between two nodes, such as "80ms".'
+    "--delay", callback=read_with(_seconds), metavar="TIME", help='One-way delay between two nodes, such as "80ms".'
 )
 @click.option(
-    "--loss", callback=_read(_share), metavar="SHARE", help='Share of exchange messages that are lost, such as "5%".'
+    "--loss",
+    callback=read_with(_share),
+    metavar="SHARE",
+    help='Share of exchange messages that are lost, such as "5%".',
 )
 @click.option(
     "--churn",
-    callback=_read(_churn),
+    callback=read_with(_churn),
     metavar="SHARE/min",
     help='Share of nodes killed each minute, and then restarted or replaced, such as "10%/min".',
 )
 @click.option(
     "--speed-spread",
-    callback=_read(_factor),
+    callback=read_with(_factor),
     metavar="FACTOR",
     help='Speed of the fastest node relative to the slowest, such as "10x".',
 )
 @click.option(
     "--partition",
-    callback=_read(_partition),
+    callback=read_with(_partition),
     metavar="LENGTH@TIME",
     help='Split the swarm in two for a while: "30s@60s" means for 30 s, after 60 s.',
 )
@@ -156,24 +142,24 @@ def _partition(text: str) -> Partition:
 )
 @click.option(
     "--region-delay",
-    callback=_read(_seconds),
+    callback=read_with(_seconds),
     metavar="TIME",
     help="Additional one-way delay between two regions.  [default: 40ms]",
 )
 @click.option(
     "--region-bandwidth",
-    callback=_read(_rate),
+    callback=read_with(_rate),
     metavar="RATE",
     help="Bandwidth from each region to all others, shared by its nodes.  [default: no limit]",
 )
 @click.option(
     "--step",
-    callback=_read(_seconds),
+    callback=read_with(_seconds),
     metavar="TIME",
     help='Duration of a training step, such as "20ms".  [default: estimated from the model]',
 )
 @click.option(
-    "--time", "time_s", callback=_read(_seconds), metavar="TIME", help="End the run after this much virtual time."
+    "--time", "time_s", callback=read_with(_seconds), metavar="TIME", help="End the run after this much virtual time."
 )
 @click.option(
     "--workload",
@@ -192,11 +178,11 @@ def _partition(text: str) -> Partition:
 )
 @click.option(
     "--bad",
-    callback=_read(_bad),
+    callback=read_with(_bad),
     metavar="COUNT:ATTACK",
     help=(
         'Make some nodes spoil the others\' models: "3:flip". ATTACK is random, flip, labels, pull, flood, fail, alie, '
-        "ipm, dissensus, backdoor or donor. Accuracies are those of the other nodes."
+        "ipm, dissensus, projections, backdoor or donor. Accuracies are those of the other nodes."
     ),
 )
 @data.backbone

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.errors import GossipError, NetworkError
+
 if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
     from gossip.live.status import Report
@@ -50,7 +52,6 @@ def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
 
     Raises NetworkError where nobody answers and there is no such folder.
     """
-    from gossip.errors import NetworkError
     from gossip.net.client import SwarmClient
 
     if found.permit is None:
@@ -84,7 +85,6 @@ def _watch(client: SwarmClient, found: FoundSwarm, report: Report, as_json: bool
     from rich.console import Console
     from rich.live import Live
 
-    from gossip.errors import GossipError
     from gossip.live.status import current_report, is_over, names_in
     from gossip.ui.status_table import StatusTable
 

@@ -11,6 +11,7 @@ import click
 
 from gossip.commands import data, experiments
 from gossip.commands.options import part, warm_up
+from gossip.errors import GossipError, SpecError, writing_to
 from gossip.platforms import shell
 from gossip.platforms.limits import available_cores
 
@@ -222,7 +223,6 @@ def _refuse(active: Any, folder: SweepFolder) -> None:
 
     Raises SystemExit where a signal stopped the sweep, GossipError where trials failed.
     """
-    from gossip.errors import GossipError
     from gossip.ui.console import counted
 
     left = sum(trial.key not in folder.records for trial in active.trials)
@@ -250,7 +250,6 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     from gossip.apps.sweep.promote import promoted
     from gossip.apps.sweep.ranking import progress_of, ranking
     from gossip.commands.sweep_console import values_of
-    from gossip.errors import SpecError
     from gossip.observe import write_atomically
 
     sweep_folder = read_folder(folder)
@@ -265,10 +264,8 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     text, has_comments = promoted(sweep_folder.base, chosen.point, out, adds_scaling=sweep_folder.adds_scaling)
     judged = f"{chosen.accuracy:.2%} on validation samples" if chosen.accuracy is not None else chosen.state
     head = f"# Trial {chosen.number} of {folder}: {values_of(chosen.point)}; {judged}.\n"
-    try:
+    with writing_to(out, "choose another name"):
         write_atomically(out, (head + text).encode(errors="replace"))
-    except OSError as error:
-        raise SpecError(f"{out}: cannot be written ({error.strerror}); choose another name") from error
     click.echo(f"{out}: trial {chosen.number}, {values_of(chosen.point)} ({judged})")
     if not has_comments:
         click.echo("its comments could not be kept: the file's layout is unusual")

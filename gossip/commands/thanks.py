@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.errors import SpecError, writing_to
+
 if TYPE_CHECKING:
     from gossip.runs import RunFolder
     from gossip.thanks.weighting import Helped
@@ -30,7 +32,6 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
 
     Example: gossip thanks runs/mnist-mlp --out THANKS.md
     """
-    from gossip.errors import SpecError
     from gossip.observe import strict_json
     from gossip.runs import RunFolder
     from gossip.runs.pidfile import running_pid
@@ -39,10 +40,8 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
     folder = RunFolder.open(run)
     helped = helped_in(folder)
     if out is not None:
-        try:
+        with writing_to(out, "choose another file"):
             out.write_text(_page(folder.name, helped), encoding="utf-8")
-        except OSError as error:
-            raise SpecError(f"{out}: cannot be written ({error.strerror}); choose another file") from error
     if not helped:
         click.echo("nobody yet, as far as others vouch for it")
     else:
@@ -59,7 +58,6 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
 
 def helped_in(run: RunFolder) -> list[Helped]:
     """Who has helped, by the run's folder and those of its nodes. Raises SpecError."""
-    from gossip.errors import SpecError
     from gossip.protocol.run_state.commands import BAN
     from gossip.runs.swarmfile import read_swarm_file
     from gossip.thanks.audits import read_audits

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import duration
+from gossip.errors import SpecError
 from gossip.history import COMPLETED
 
 
@@ -32,7 +33,6 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
 
     Example: gossip ticket runs/mnist-mlp --valid "3 days"
     """
-    from gossip.errors import SpecError
     from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
     from gossip.net.address_notes import ticket_note
     from gossip.net.tickets import SEEDS_MAX

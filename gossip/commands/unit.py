@@ -11,6 +11,7 @@ import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
 from gossip.commands.options import meet, open_port
+from gossip.errors import SpecError
 
 
 @click.command()
@@ -39,7 +40,6 @@ def unit(
     """
     from gossip.deploy.background import start_detached
     from gossip.deploy.systemd import install, install_warnings, require_linux, unit_name, unit_text
-    from gossip.errors import SpecError
     from gossip.runs import RunFolder
     from gossip.runs.pidfile import running_pid
 

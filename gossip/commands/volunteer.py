@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands import options
+from gossip.errors import GossipError, SpecError, cause
 from gossip.platforms import IS_WINDOWS, shell
 from gossip.platforms.folders import user_runtime
 
@@ -94,7 +95,6 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
 def _supervise_while_installed(folder: Path) -> None:
     """Start again after a failure, as systemd does on Linux: at login, the network is often not up yet."""
     from gossip.apps.volunteer.settings import kept_settings
-    from gossip.errors import GossipError
 
     while True:
         settings = kept_settings(folder)  # raises after --remove
@@ -114,7 +114,6 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     from gossip.apps.volunteer.runs import RunStore
     from gossip.apps.volunteer.supervisor import Supervisor
     from gossip.apps.volunteer.traffic import TrafficLog
-    from gossip.errors import SpecError
     from gossip.net.tcp import missing_guards
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
@@ -190,7 +189,6 @@ def _remove(folder: Path) -> None:
 
 
 def _add_startup_app(settings: Settings, folder: Path) -> None:
-    from gossip.errors import SpecError, cause
     from gossip.platforms.desktop import add_startup_app
 
     settings.limits()
@@ -206,7 +204,6 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
 def _remove_startup_app(folder: Path) -> None:
     """Also stops it, since it has no window to close."""
     from gossip.apps.volunteer.settings import forget_settings
-    from gossip.errors import SpecError, cause
     from gossip.platforms.desktop import remove_startup_app
     from gossip.platforms.processes import ask_to_stop
     from gossip.runs.pidfile import running_pid

@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import groupby
 
 from gossip.errors import DataError
-from gossip.util.text import normalised
+from gossip.util.text import first_of, normalised
 
 NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a typing error
 WORD_FROM = 3  # letters, from which on a word has a plural or a typing error: "type A" and "type AS" are two names
@@ -142,8 +142,7 @@ def _class(label: str, name: str, classes: Sequence[str]) -> str:
 
 
 def _listed(names: Collection[str]) -> str:
-    shown = ", ".join([*names][:10])
-    return f"{shown} and {len(names) - 10:,} more" if len(names) > 10 else shown
+    return first_of([*names], 10)
 
 
 # -- Similar names ---------------------------------------------------------------------------------------------------

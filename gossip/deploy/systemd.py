@@ -19,7 +19,7 @@ from gossip import platforms
 from gossip.backbones.hub import CACHES
 from gossip.data.store import cache_folder
 from gossip.deploy.doctor import memory_needed
-from gossip.errors import SpecError
+from gossip.errors import SpecError, writing_to
 from gossip.identity.person import identity_file
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.observe import write_atomically
@@ -296,10 +296,8 @@ def _namespaces_forbidden_by() -> str:
 def install(name: str, text: str) -> Path:
     """Write a unit where the user's systemd looks for it, and return its path. Raises SpecError."""
     path = _unit_folder() / name
-    try:
+    with writing_to(path, "without --install it is printed"):
         write_atomically(path, text.encode(), mode=0o644)
-    except OSError as error:
-        raise SpecError(f"{path}: cannot be written ({error.strerror}); without --install it is printed") from error
     return path
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from gossip.errors import SpecError, cause
+from gossip.errors import SpecError, cause, writing_to
 from gossip.identity.phrase import SECRET_BYTES, phrase_of
 from gossip.observe import write_atomically
 from gossip.platforms.files import open_descriptor
@@ -59,13 +59,9 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
     def save(self) -> None:
         """Raises SpecError."""
         path = identity_file()
-        try:
+        with writing_to(path, "make room, or set XDG_CONFIG_HOME"):
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, msgspec.json.encode(self), mode=0o600)
-        except OSError as error:
-            raise SpecError(
-                f"{path}: cannot be written ({error.strerror}); make room, or set XDG_CONFIG_HOME"
-            ) from error
 
 
 def identity_file() -> Path:

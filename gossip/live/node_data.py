@@ -38,7 +38,7 @@ from gossip.spec.private_data import Guarantee, guarantee_of
 from gossip.spec.units import bytes_of, share_of
 from gossip.util.atomic_files import write_atomically
 
-ADVISED = 0.01  # to be shared of one's own data: with one class each, 89 instead of 79 % (analysis/RESULTS.md)
+ADVISED = 0.01  # to be shared of one's own data; analysis/common_sample.py measures what sharing gains
 SAMPLED = 1_000  # files of a folder, to see whether it holds pictures
 MEMORY_SHARE = 4  # of the free memory, a node's data set takes one part in so many
 

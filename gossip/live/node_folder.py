@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from gossip import spec
-from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError, cause
+from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError, cause, writing_to
 from gossip.identity.key_files import create_secret
 from gossip.identity.person import NodeNumber, read_person
 from gossip.net.dialing import Detour
@@ -258,12 +258,8 @@ class Addresses:
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0
         self._members = 0  # how many there were at the last update
-        try:
+        with writing_to(run.path, "make room or choose another folder"):
             write_swarm_file(run.path, content)
-        except OSError as error:
-            raise SpecError(
-                f"{run.path}: cannot be written ({cause(error)}); make room or choose another folder"
-            ) from error
 
     @property
     def folder(self) -> Path:

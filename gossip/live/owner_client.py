@@ -23,6 +23,7 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
 from gossip.runs.swarmfile import read_swarm_file, write_swarm_file
 from gossip.spec.points_in_time import clock_text, time_of
+from gossip.util.text import first_of
 
 WITHIN_S = 10.0  # for all to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # of a member's key, as `gossip status` shows it
@@ -258,8 +259,7 @@ def _only(meant: list[str], living: list[str], given: str, names: dict[str, str]
 
 def _listed(keys: list[str], names: dict[str, str]) -> str:
     shown = sorted(f"{names[key[:8]]} ({key[:8]})" if key[:8] in names else key[:8] for key in keys)
-    more = len(shown) - SHOWN_MAX
-    return ", ".join(shown[:SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    return first_of(shown, SHOWN_MAX)
 
 
 def _refuse_too_few(samples: int, client: SwarmClient) -> None:

@@ -43,6 +43,7 @@ from gossip.protocol.interface.wire_events import (
 )
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
 from gossip.spec.addresses import are_for_one_network, unless_ipv6
+from gossip.util.text import first_of
 
 WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
@@ -358,12 +359,7 @@ def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -
         refusal = refused.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
         addresses.setdefault(reason, []).append(described(address))
-    reasons = "; ".join(f"{_shortened(where)}: {reason}" for reason, where in addresses.items())
+    reasons = "; ".join(f"{first_of(where, ADDRESSES_SHOWN)}: {reason}" for reason, where in addresses.items())
     dialed = [address for address, _ in endpoints]
     limit = f" at these addresses, which work in one network only{unless_ipv6(dialed)}"
     return f"no member answers{limit * are_for_one_network(dialed)}: {reasons}"
-
-
-def _shortened(addresses: Sequence[str]) -> str:
-    more = len(addresses) - ADDRESSES_SHOWN
-    return ", ".join(addresses[:ADDRESSES_SHOWN]) + (f" and {more} more" if more > 0 else "")

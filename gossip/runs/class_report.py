@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
+from gossip.util.text import first_of
 
 MISSED_FROM = 3  # held-out samples of a class; a good model may miss all of fewer by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
@@ -111,12 +112,7 @@ def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[s
             f"accuracy of {1 / len(tested):.1%}"
         )
     if missed := report["never_predicted"]:
-        notes.append(f"never predicted correctly: {_some([shown(name) for name in missed])}")
+        notes.append(f"never predicted correctly: {first_of([shown(name) for name in missed], NAMES_SHOWN)}")
     if report["untested"]:
-        notes.append(f"not tested, since no held-out sample has the class: {_some(report['untested'])}")
+        notes.append(f"not tested, since no held-out sample has the class: {first_of(report['untested'], NAMES_SHOWN)}")
     return notes
-
-
-def _some(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip import __version__
 from gossip.data.recipes import find_recipe
-from gossip.errors import SpecError, cause
+from gossip.errors import SpecError, cause, writing_to
 from gossip.history import COMPLETED, RunHistory
 from gossip.observe import EventFile, strict_json, unreadable
 from gossip.platforms.files import open_descriptor, portable_name, read_file
@@ -90,10 +90,8 @@ class RunFolder:
 
     def open_events(self) -> EventFile:
         """events.jsonl, to append to. Raises SpecError."""
-        try:
+        with writing_to(self.events, "choose another folder"):
             return EventFile(self.events)
-        except OSError as error:
-            raise SpecError(f"{self.events}: cannot be written ({cause(error)}); choose another folder") from error
 
     def history(self, only_present: bool = False) -> RunHistory:
         """What its events tell. only_present: as for RunHistory. Raises GossipError."""
@@ -231,12 +229,8 @@ class RunFolder:
 
     def _write(self, name: str, data: bytes) -> None:
         """Write a file atomically. Raises SpecError, such as for a full disk or a missing folder."""
-        try:
+        with writing_to(self.path / name, "make room or choose another folder"):
             write_atomically(self.path / name, data)
-        except OSError as error:
-            raise SpecError(
-                f"{self.path / name}: cannot be written ({cause(error)}); make room or choose another folder"
-            ) from error
 
 
 class RunLock(Lock):

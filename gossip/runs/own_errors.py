@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from gossip.protocol.run_state.scores import Counts
 from gossip.runs.class_report import NAMES_SHOWN
+from gossip.util.text import first_of
 
 GAP = 0.3  # in a class's accuracy; members' data differ, so a smaller one is ordinary even where it is certain
 FALSE_ALARMS = 0.001  # the chance of one for a member whose samples are like the others', over all of its classes
@@ -44,9 +45,8 @@ def worse_notes(worse: Worse) -> list[str]:
         f"{each['others_samples']:,})"
         for name, each in worse.items()
     ]
-    more = f" and {len(shown) - NAMES_SHOWN:,} more" if len(shown) > NAMES_SHOWN else ""
     return [
-        f"the model does far worse on your samples than on the other members': {', '.join(shown[:NAMES_SHOWN])}{more}",
+        f"the model does far worse on your samples than on the other members': {first_of(shown, NAMES_SHOWN)}",
         "  check whether your labels are swapped or mean something else, and whether your data have other units or "
         "come from another kind of source",
     ]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossip.errors import SpecError, cause
+from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json
 
 NAME = "audits.jsonl"
@@ -31,11 +31,8 @@ def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
         for each in results
         if each["verdict"] in CLEAR
     ]
-    try:
-        with (folder / NAME).open("a", encoding="utf-8") as file:
-            file.writelines(f"{line}\n" for line in lines)
-    except OSError as error:
-        raise SpecError(f"{folder / NAME}: cannot be written ({error.strerror}); make room") from error
+    with writing_to(folder / NAME, "make room"), (folder / NAME).open("a", encoding="utf-8") as file:
+        file.writelines(f"{line}\n" for line in lines)
 
 
 def read_audits(folders: Iterable[Path]) -> Audits:

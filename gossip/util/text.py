@@ -11,6 +11,7 @@ import json
 import re
 import tomllib
 import unicodedata
+from collections.abc import Sequence
 from typing import Any, Literal
 
 TEXT_BYTES_MAX = 1 << 20  # of an experiment file or a hostfile; readers check it
@@ -162,3 +163,9 @@ def _hint(text: str, error: str) -> str:
     found = re.search(r"\(at line (\d+)", error)
     line = text.split("\n")[int(found[1]) - 1] if found else ""
     return next((f"; {words}" for mistake, words in _MISTAKES if mistake.match(line)), "")
+
+
+def first_of(names: Sequence[str], count: int) -> str:
+    """The first `count` names with commas between, and how many more there are."""
+    more = len(names) - count
+    return ", ".join(names[:count]) + (f" and {more:,} more" if more > 0 else "")

@@ -119,7 +119,7 @@ def test_two_closed_hosts_are_named() -> None:
     one = swarm_of(Lab("open"), Lab("home", is_closed=True))
     assert len(one.verdict) == 2
     two = swarm_of(Lab("open"), Lab("home", is_closed=True), Lab("cafe", is_closed=True))
-    assert two.verdict[2] == "Neither can dial the other, so they do not exchange: cafe and home."
+    assert two.verdict[2] == "Neither can dial the other, so they exchange only if introduced: cafe and home."
 
 
 # -- The table ---------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ import msgspec
 
 from gossip.apps.directory.page import page
 from gossip.apps.directory.store import LIST, Entries, open_list
-from gossip.errors import SpecError, cause
+from gossip.errors import writing_to
 from gossip.observe import strict_json, write_atomically
 
 
@@ -23,11 +23,9 @@ def write(entries: Entries, folder: Path, now: float) -> int:
     files["index.html"] = page((kept.entry for kept in there.values()), now).encode()
     for name, content in files.items():
         path = folder / name
-        try:
+        with writing_to(path, "choose another folder"):
             if not path.is_file() or path.read_bytes() != content:  # thousands of experiments stay as they were
                 write_atomically(path, content)
-        except OSError as error:
-            raise SpecError(f"{path}: cannot be written ({cause(error)}); choose another folder") from error
     return len(there)
 
 

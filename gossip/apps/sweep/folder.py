@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip.apps.sweep.space import Point
 from gossip.apps.sweep.trials import Base, base_from_json, key_of
-from gossip.errors import SpecError, cause
+from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json, sync, write_atomically
 from gossip.runs import RunLock
 from gossip.util.text import parse_json
@@ -45,11 +45,9 @@ class SweepFolder:
         found: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
         if self.adds_scaling:
             found["adds_scaling"] = True
-        try:
+        with writing_to(self.path, "choose another --folder"):
             write_atomically(self.path / "sweep.json", strict_json(found).encode())
             write_atomically(self.path / "spec.toml", self.base.text.encode())
-        except OSError as error:
-            raise SpecError(f"{self.path}: cannot be written ({error.strerror}); choose another --folder") from error
         return [(number, point) for number, point in self.rows if point in points]
 
     def add(self, record: Record) -> None:
@@ -125,9 +123,7 @@ def _read_records(path: Path) -> dict[str, Record]:
 
 def _end_torn_line(path: Path) -> None:
     """End an incomplete last line, so that the next record gets a line of its own. Raises SpecError."""
-    try:
+    with writing_to(path, "make room"):
         if path.exists() and (content := path.read_bytes()) and not content.endswith(b"\n"):
             with path.open("ab") as file:
                 file.write(b"\n")
-    except OSError as error:
-        raise SpecError(f"{path}: cannot be written ({error.strerror}); make room") from error

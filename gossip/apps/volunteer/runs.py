@@ -13,7 +13,7 @@ from pathlib import Path
 
 from gossip.apps.directory.choosing import HOURS, hours_saved
 from gossip.apps.directory.client import trainings
-from gossip.errors import NetworkError, SpecError
+from gossip.errors import NetworkError, SpecError, writing_to
 from gossip.net.tickets import parse_ticket
 from gossip.observe import strict_json, write_atomically
 from gossip.runs import RunFolder
@@ -131,10 +131,8 @@ class RunStore:
         """
         known = asdict(run) | {"ticket": "", "is_over": is_over, "source": source}
         path = self.path / f"{run.id}.json"
-        try:
+        with writing_to(path, "make room there"):
             write_atomically(path, strict_json(known).encode(), mode=0o600)
-        except OSError as error:
-            raise SpecError(f"{path}: cannot be written ({error.strerror}); make room there") from error
 
     def begun(self, source: str) -> list[OpenRun]:
         """The runs from this source that this machine has joined before, the latest first."""

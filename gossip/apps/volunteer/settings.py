@@ -10,7 +10,7 @@ from pathlib import Path
 from gossip.apps.volunteer.hours import hours_of
 from gossip.apps.volunteer.pause_policy import Limits
 from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
-from gossip.errors import SpecError
+from gossip.errors import SpecError, writing_to
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.folders import user_state
 from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, typed_endpoint
@@ -68,10 +68,8 @@ class Settings:
     def keep(self, folder: Path) -> None:
         """For its owner only: a ticket is a password. Raises SpecError."""
         path = _file(folder)
-        try:
+        with writing_to(path, "make room there"):
             write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
-        except OSError as error:
-            raise SpecError(f"{path}: cannot be written ({error.strerror}); make room there") from error
 
 
 def kept_settings(folder: Path) -> Settings:

@@ -109,7 +109,7 @@ def plan(
 
 
 def advice(experiment: Experiment) -> list[str]:
-    """What would bring more accuracy for the same bytes, as lines (figures: analysis/RESULTS.md)."""
+    """What would bring more accuracy for the same bytes, as lines (figures: analysis/common_sample.py)."""
     if experiment.partition.kind == "iid" or experiment.data.share != "":
         return []
     return [

@@ -107,4 +107,4 @@ def _of_closed_pairs(swarm: MeasuredSwarm) -> str:
         return ""
     names = ", ".join(" and ".join(way) for way in closed[:SHOWN_MAX])
     more = f" and {len(closed) - SHOWN_MAX} more pairs" if len(closed) > SHOWN_MAX else ""
-    return f"Neither can dial the other, so they do not exchange: {names}{more}."
+    return f"Neither can dial the other, so they exchange only if introduced: {names}{more}."

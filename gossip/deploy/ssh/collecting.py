@@ -17,7 +17,7 @@ from gossip.deploy.ssh.connection import HostError, News, Upload
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.remote.fetching import KEPT, KEYS
 from gossip.deploy.ssh.remote.folders import CHECKPOINT
-from gossip.errors import GossipError, SpecError
+from gossip.errors import GossipError, writing_to
 from gossip.observe import read_events
 
 COPY_BYTES = 1 << 18
@@ -65,12 +65,8 @@ class Collection:
         node, _, name = relative.partition("/")
         path = self._folder / node / f"{self._inside}{name}"
         part = path.with_name(path.name + ".part")
-        try:
+        with writing_to(path, "make room or choose another folder"):
             self._receive(path, part, message, read)
-        except OSError as error:
-            raise SpecError(
-                f"{path}: cannot be written ({error.strerror}); make room or choose another folder"
-            ) from error
 
     def _receive(self, path: Path, part: Path, message: dict[str, Any], read: Callable[[int], bytes]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)

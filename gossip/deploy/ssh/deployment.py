@@ -20,7 +20,7 @@ import msgspec
 from gossip import spec
 from gossip.deploy.ssh.features import keep_features
 from gossip.deploy.ssh.hostfile import Host
-from gossip.errors import SpecError
+from gossip.errors import SpecError, writing_to
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.observe import write_atomically
 from gossip.platforms.locks import is_locked
@@ -166,14 +166,9 @@ class StateFolder:
     def save(self, deployment: Deployment) -> None:
         """Write state.json atomically, readable by this user only. Raises SpecError."""
         text = msgspec.json.format(msgspec.json.encode(deployment), indent=1) + b"\n"
-        try:
+        with writing_to(self.file, "make room, or set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             write_atomically(self.file, text, mode=0o600)
-        except OSError as error:
-            raise SpecError(
-                f"{self.file}: cannot be written ({error.strerror}); make room, or set GOSSIP_DEPLOY_STATE"
-                " to another folder"
-            ) from error
 
     def owned(self, experiment: Experiment) -> Experiment:
         """The experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
@@ -247,16 +242,12 @@ class StateFolder:
         patience_s: how long to wait for its end.
         """
         until = time.perf_counter() + patience_s
-        try:
+        with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             while (lock := _lock(self.path)) is None:
                 if time.perf_counter() >= until:
                     raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
                 time.sleep(0.1)
-        except OSError as error:
-            raise SpecError(
-                f"{self.path}: cannot be written ({error.strerror}); set GOSSIP_DEPLOY_STATE to another folder"
-            ) from error
         try:
             yield
         finally:

@@ -1,4 +1,4 @@
-"""The limits of a meeting point, and what it counts. docs/meet.md states both."""
+"""The limits of a meeting point, and what it counts."""
 
 from __future__ import annotations
 
