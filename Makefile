@@ -1,4 +1,4 @@
-# make demo | install | install-tests | test | check | soak | swarm | recording | notebooks | clean
+# make demo | install | install-tests | test | check | docs | reference | soak | swarm | recording | notebooks | clean
 #
 # Everything is installed into .venv in this folder; data sets are kept in ~/.cache/gossip. The second time
 # nothing is installed: a stamp says that the virtual environment is as new as the files it came from.
@@ -12,6 +12,7 @@ RUNTIME := .venv/installed
 DEV := .venv/installed-dev
 ANALYSIS := .venv/installed-analysis
 TORCH := .venv/tried-torch
+DOCS := .venv/docs/installed
 SOURCES := requirements.txt pyproject.toml setup.py
 # Bytecode is made of what is imported, then, and not of every file now.
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
@@ -29,7 +30,7 @@ READY = $(shell command -v git >/dev/null && \
 NEEDED = this needs Python 3.11 or newer with venv, and git; on Debian or Ubuntu: \
 	sudo apt-get install git make python3 python3-venv
 
-.PHONY: demo install install-tests test check soak swarm recording notebooks clean
+.PHONY: demo install install-tests test check docs reference soak swarm recording notebooks clean
 
 demo: $(RUNTIME)
 	@$(BIN)/gossip demo
@@ -45,11 +46,21 @@ test: $(DEV)
 	@$(BIN)/gossip warmup >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
 	$(PYTEST) -n auto --dist worksteal
 
-check: install-tests
+check: install-tests docs
 	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"
 
 soak: install-tests
 	$(PYTEST) $(SLOW) -m soak
+
+# From nothing each time: Sphinx would neither notice changed code nor repeat the warnings of unchanged pages.
+docs: $(DOCS)
+	rm -rf build/docs build/doctrees
+	.venv/docs/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "open build/docs/index.html"
+
+# The pages of commands and experiment keys, which are committed.
+reference: $(RUNTIME)
+	$(BIN)/python docs/generate.py
 
 # Simulated swarms with drawn faults, as many as wanted: make swarm SEEDS=10000
 SEEDS ?= 1000
@@ -100,6 +111,13 @@ $(TORCH): | $(ANALYSIS)
 $(ANALYSIS): $(SOURCES) | $(DEV)
 	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
 	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]' tensorboard mlflow-skinny wandb
+	@touch $@
+
+# An environment of its own: Sphinx needs a newer docutils than awscli, of the extra `clouds`, allows.
+$(DOCS): $(SOURCES) | $(BIN)/pip
+	@echo "installing Sphinx into .venv/docs (about 450 MB, once) ..."
+	@$(BIN)/python -m venv .venv/docs
+	@.venv/docs/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --editable '.[docs]'
 	@touch $@
 
 # pip comes last, so a virtual environment cut short is made again.

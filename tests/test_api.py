@@ -142,8 +142,6 @@ def test_the_page_of_examples_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     names: dict[str, Any] = {}
     for block in blocks:
         if "gossip.connect" not in block:  # tests/system/test_owner.py speaks with a living swarm
-            small = (
-                block.replace('"mnist-mlp"', repr(DIGITS)).replace("400_000", "40_000").replace("nodes=20", "nodes=3")
-            )
+            small = block.replace("400_000", "40_000").replace("nodes=20", "nodes=3")
             exec(compile(small, "docs/python.md", "exec"), names)
     assert len(blocks) >= 6 and names["labels"]

@@ -8,7 +8,6 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from gossip import spec
@@ -69,17 +68,6 @@ def test_the_experiment_shown_is_the_one_that_is_shipped(tmp_path: Path) -> None
     assert spec.load(tmp_path / "shown.toml").hash == spec.load("mnist-mlp").hash
 
 
-@pytest.mark.parametrize("section", spec.SECTIONS)
-def test_every_key_is_described_with_its_default(section: str) -> None:
-    """In the order of the code, and nothing else."""
-    table = experiment_page().partition(f"\n## [{section}]\n")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| (?:`([^|]*)`)? ?\|", table, re.MULTILINE)
-    defaults = msgspec.json.decode(msgspec.json.encode(spec.SECTIONS[section]()))
-    assert [key for key, _ in rows] == list(defaults)
-    for key, shown in rows:
-        assert not shown or msgspec.json.decode(shown) == defaults[key], key
-
-
 @pytest.mark.not_under_wine("has no git")
 def test_links_between_pages_lead_somewhere() -> None:
     """Files, and headings as GitHub names them."""
@@ -110,7 +98,7 @@ def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("goal", ["demo", "test", "check", "soak", "recording", "notebooks"])
+@pytest.mark.parametrize("goal", ["demo", "test", "check", "docs", "soak", "recording", "notebooks"])
 def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal: str) -> None:
     """No Python, an old one, or one without venv: the same line, and nothing half-made."""
     result = make(tmp_path, goal, "PYTHON=no-such-python")

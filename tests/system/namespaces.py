@@ -107,12 +107,12 @@ def open_up(machine: Machine) -> None:
     subprocess.run([*machine.prefix, "nft", "delete table inet gossip"], check=False, capture_output=True)
 
 
-def readme_blocks(section: str) -> list[tuple[str, str]]:
-    """(info string, text) of the fenced blocks in a section of README.md."""
-    readme = Path(__file__).parents[2] / "README.md"
-    text = readme.read_text(encoding="utf-8")
+def tutorial_blocks(section: str) -> list[tuple[str, str]]:
+    """(info string, text) of the fenced blocks in a section of the first tutorial."""
+    page = Path(__file__).parents[2] / "docs" / "tutorials" / "first-swarm.md"
+    text = page.read_text(encoding="utf-8")
     _, found, rest = text.partition(f"\n## {section}\n")
-    assert found, f"README.md has no section {section!r}"
+    assert found, f"{page.name} has no section {section!r}"
     lines, blocks = rest.partition("\n## ")[0].splitlines(), []
     while lines:
         line = lines.pop(0)

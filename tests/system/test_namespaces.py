@@ -1,4 +1,4 @@
-"""Two machines: what the README promises them, and what travels between them, counted twice."""
+"""Two machines: what the tutorial promises them, and what travels between them, counted twice."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from namespaces import Machine, readme_blocks, two_machines
+from namespaces import Machine, tutorial_blocks, two_machines
 from paced import PACED
 from processes import GossipProcess, Start, WriteSpec
 
@@ -42,9 +42,9 @@ def test_two_machines_join_by_ticket_train_and_count_their_bytes_as_the_kernel_d
                 assert counted == pytest.approx(kernel[way], rel=0.02)
 
 
-def test_the_readmes_two_machines(start: Start, tmp_path: Path) -> None:
+def test_the_tutorials_two_machines(start: Start, tmp_path: Path) -> None:
     """Word for word: every command of the tutorial, on two machines, each in an empty folder; the run is shorter."""
-    blocks = [(info.split(), text) for info, text in readme_blocks("Two machines")]
+    blocks = [(info.split(), text) for info, text in tutorial_blocks("Two machines")]
     consoles = [(info[1], text) for info, text in blocks if info[:1] == ["console"] and len(info) == 2]
     assert {where for where, _ in consoles} == {"first", "second"}
     with two_machines() as (here, there):

@@ -120,7 +120,7 @@ def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_a
 
 @pytest.mark.slow
 def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
-    """The README's first experiment, with a twentieth of its samples."""
+    """The tutorial's first experiment, with a twentieth of its samples."""
     text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
     assert count == 1
     (tmp_path / "short.toml").write_text(text)
@@ -133,7 +133,7 @@ def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnis
 @pytest.mark.soak
 @pytest.mark.parametrize(("experiment", "accuracy_least"), [("mnist-mlp", 0.96), ("mnist-lenet", 0.987)])
 def test_mnist_as_promised(start: Start, mnist: str, experiment: str, accuracy_least: float) -> None:
-    """The README's two experiments, word for word."""
+    """The two shipped experiments, at their full length."""
     command = start("train", EXPERIMENTS / f"{experiment}.toml", "--nodes", 4, "--json", GOSSIP_DATA=mnist)
     result = command.result(115)
     check_shape(result)

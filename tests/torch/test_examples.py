@@ -28,6 +28,14 @@ def last_line(folder: Path, *words: str) -> str:
     return done.stdout.splitlines()[-1]
 
 
+def test_the_tutorials_loop_learns(tmp_path: Path) -> None:
+    page = (EXAMPLES.parent / "docs" / "tutorials" / "pytorch.md").read_text(encoding="utf-8")
+    script = page.split("```python\n")[1].partition("```")[0]
+    (tmp_path / "loop.py").write_text(re.sub(r"steps=[0-9_]+", "steps=600", script))
+    accuracy = last_line(tmp_path, str(tmp_path / "loop.py"))
+    assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 90
+
+
 def test_digits_and_their_second_use(tmp_path: Path) -> None:
     accuracy = last_line(tmp_path, "digits.py", "--steps", "600", "--save", "digits.pt")
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 85

@@ -1,0 +1,92 @@
+"""Sphinx's settings for `make docs`.
+
+The source folder is the whole checkout, so relative links work alike on the site and in plain files. Pages hold no
+Sphinx directives: the hooks below add the navigation and the generated reference.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from sphinx.application import Sphinx
+from sphinx.ext.autodoc.mock import mock
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+import code_reference
+
+import gossip
+
+project = "gossip"
+release = gossip.__version__
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
+root_doc = "docs/index"
+include_patterns = ["*.md", "docs/**.md", "analysis/*.md", "datasets/*.md", "deploy/*.md"]
+exclude_patterns = [".*", "build", "runs"]
+
+myst_heading_anchors = 4
+smartquotes = False  # it would turn --option into a dash
+default_role = "literal"
+autodoc_mock_imports = ["torch"]
+autodoc_member_order = "bysource"
+autodoc_preserve_defaults = True
+maximum_signature_line_length = 100
+toc_object_entries_show_parents = "hide"
+
+html_theme = "furo"
+html_title = f"gossip {release}"
+html_show_copyright = False
+html_copy_source = False
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
+
+
+def navigation(index: str) -> Iterator[str]:
+    """A hidden toctree for each section of the index, with the pages that it lists."""
+    for section in index.split("\n## ")[1:]:
+        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
+        entries = "\n".join(f"{title} <{target}>" for title, target in links)
+        yield f"```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n\n{entries}\n```"
+
+
+def extend_page(app: Sphinx, name: str, source: list[str]) -> None:
+    parts = [source[0]]
+    if name == root_doc:
+        parts += navigation(source[0])
+    elif name == "docs/reference/thresholds":
+        parts += code_reference.thresholds()
+    elif name == "docs/reference/api":
+        with mock(autodoc_mock_imports):
+            # A mock cannot stand in a union of types, as this class does.
+            import_module("torch.optim").Optimizer = type("Optimizer", (), {"__module__": "torch.optim"})
+            parts += code_reference.api()
+    source[0] = "\n\n".join(parts)
+
+
+def list_arguments(app: Sphinx, what: str, name: str, member: Any, options: Any, lines: list[str]) -> None:
+    function = member.__init__ if inspect.isclass(member) else member
+    arguments = inspect.signature(function).parameters if inspect.isfunction(function) else ()
+    lines[:] = [*code_reference.with_argument_list("\n".join(lines), arguments).splitlines(), ""]
+
+
+def skip_tuple_field(app: Sphinx, what: str, name: str, member: Any, skip: bool, options: Any) -> bool | None:
+    """A table lists the fields of a named tuple, whose own docstrings say nothing."""
+    return True if str(member.__doc__).startswith("Alias for field") else None
+
+
+def write_start_page(app: Sphinx, error: Exception | None) -> None:
+    redirect = f'<!doctype html><title>gossip</title><meta http-equiv="refresh" content="0; url={root_doc}.html">\n'
+    Path(app.outdir, "index.html").write_text(redirect, encoding="utf-8")
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("source-read", extend_page)
+    app.connect("autodoc-process-docstring", list_arguments)
+    app.connect("autodoc-skip-member", skip_tuple_field)
+    app.connect("build-finished", write_start_page)

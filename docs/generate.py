@@ -1,0 +1,152 @@
+"""Writes the committed reference pages, of commands and of experiment keys, from the code: `make reference`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, get_type_hints
+
+import click
+import msgspec
+
+from gossip import spec
+from gossip.cli import cli
+from gossip.commands.sections import SECTIONS
+from gossip.models import layers
+from gossip.spec import sections
+from gossip.spec.experiment import TOP_LEVEL
+
+FOLDER = Path(__file__).parent / "reference"
+
+
+def prose(text: str) -> str:
+    """Plain text as one line of Markdown. Options become code, and what is code already stays as it is."""
+    parts = re.split(r"(`[^`]+`)", " ".join(text.split()))
+    for n in range(0, len(parts), 2):
+        parts[n] = re.sub(r"(?<![\w-])--[a-z][a-z0-9-]*", r"`\g<0>`", re.sub(r"[*<\\$]", r"\\\g<0>", parts[n]))
+    return "".join(parts)
+
+
+def table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [heading, ["---"] * len(heading), *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |" for line in lines)
+
+
+def fenced(text: str) -> str:
+    return f"```text\n{textwrap.dedent(text).strip()}\n```"
+
+
+# -- Commands. Click's own help formatter is not used: its output differs between its versions. --
+
+
+def commands() -> Iterator[str]:
+    yield "# Commands"
+    yield (
+        "This is the text of `gossip COMMAND --help`. SPEC is an [experiment file](keys.md), or the name of one that "
+        "comes with gossip. RUN is a run's folder, or its name under `runs/`. See also "
+        "[files, JSON and exit statuses](../commands.md)."
+    )
+    links = {title: ", ".join(f"[{name}](#gossip-{name})" for name in names) for title, names in SECTIONS.items()}
+    yield table(("task", "commands"), links.items())
+    for title, names in SECTIONS.items():
+        yield f"## {title}"
+        for name in names:
+            yield from command_section(f"gossip {name}", cli.commands[name])
+
+
+def command_section(name: str, command: click.Command) -> Iterator[str]:
+    children = command.commands if isinstance(command, click.Group) else {}
+    arguments = [argument_name(each) for each in command.params if isinstance(each, click.Argument)]
+    yield f"### {name}"
+    yield fenced(" ".join([name, "COMMAND" if children else "[OPTIONS]", *arguments]))
+    for text in filter(None, (command.help, command.epilog)):
+        yield from map(help_paragraph, inspect.cleandoc(text).split("\n\n"))
+    if options := [each for each in command.params if isinstance(each, click.Option) and not each.hidden]:
+        yield table(("option", "meaning"), ((option_name(each), option_meaning(each)) for each in options))
+    for word, child in children.items():
+        if not child.hidden:
+            yield from command_section(f"{name} {word}", child)
+
+
+def help_paragraph(text: str) -> str:
+    if text.startswith("\b"):  # click's mark for lines that are not to be wrapped
+        return fenced(text[1:])
+    return prose(re.sub(r"^(Example[^:]*:)\s+(gossip [^`]*)$", r"\1 `\2`", text))
+
+
+def argument_name(argument: click.Argument) -> str:
+    name = str(argument.name).upper()
+    return argument.metavar or (name if argument.required else f"[{name}]") + ("..." if argument.nargs != 1 else "")
+
+
+def option_name(option: click.Option) -> str:
+    names = " / ".join([*option.opts, *option.secondary_opts])
+    if option.is_flag:
+        return f"`{names}`"
+    kind = "CHOICE" if isinstance(option.type, click.Choice) else option.type.name.split()[0].upper()
+    return f"`{names} {option.metavar or kind}`"
+
+
+def option_meaning(option: click.Option) -> str:
+    sentences = [prose(re.sub(r"\[default: (.*)\]", r"Default: \1.", option.help or ""))]
+    if isinstance(option.type, click.Choice):
+        sentences.append("One of " + ", ".join(f"`{choice}`" for choice in option.type.choices) + ".")
+    if option.show_default:
+        sentences.append(f"Default: `{option.default}`.")
+    if option.required:
+        sentences.append("Required.")
+    return " ".join(sentences)
+
+
+# -- Experiment keys --
+
+
+def keys() -> Iterator[str]:
+    yield "# Experiment keys"
+    yield (
+        "Everything outside `[node]` must be the same on all nodes, or they refuse each other. "
+        "[Tune and scale](../experiment.md) has an example file."
+    )
+    plain = spec.from_table({"model": {"preset": "mlp"}})
+    yield key_table(inspect.getdoc(sections) or "", TOP_LEVEL, defaults_of(plain, TOP_LEVEL) | {"name": "file name"})
+    for name, section in spec.SECTIONS.items():
+        docstring, kinds = inspect.getdoc(section) or "", get_type_hints(section, include_extras=True)
+        yield f"## [{name}]"
+        yield docstring.partition("\n\n")[0]
+        yield key_table(docstring, kinds, defaults_of(section(), kinds))
+    yield "## Layers"
+    yield "`model.layers` is a list of these. There are also [presets](../models.md)."
+    yield fenced((inspect.getdoc(layers) or "").rpartition("\n\n")[2])
+
+
+def defaults_of(section: msgspec.Struct, names: Iterable[str]) -> dict[str, str]:
+    return {name: f"`{json.dumps(getattr(section, name))}`" for name in names}
+
+
+def key_table(docstring: str, kinds: Mapping[str, Any], defaults: Mapping[str, str]) -> str:
+    """Raises ValueError unless the docstring has a line `key: meaning` for exactly these keys."""
+    meanings = dict(re.findall(r"^([a-z0-9_]+): (.*(?:\n +.*)*)", docstring, re.MULTILINE))
+    if unmatched := meanings.keys() ^ kinds.keys():
+        raise ValueError(f"gossip/spec/sections.py: keys and docstring differ in {', '.join(sorted(unmatched))}")
+    rows = [
+        (f"`{key}`", defaults[key], prose(meanings[key]), prose(kind.__metadata__[-1].description))
+        for key, kind in kinds.items()
+    ]
+    return table(("key", "default", "meaning", "value"), rows)
+
+
+PAGES = {"commands": commands, "keys": keys}
+
+
+def page(name: str) -> str:
+    notice = "<!-- Do not edit: `make reference` writes this page from the code. -->"
+    return "\n\n".join([f"<!-- generated: {name} -->\n{notice}", *PAGES[name](), "<!-- end -->\n"])
+
+
+if __name__ == "__main__":
+    for each in PAGES:
+        (FOLDER / f"{each}.md").write_text(page(each), encoding="utf-8", newline="\n")

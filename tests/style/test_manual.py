@@ -1,0 +1,66 @@
+"""The manual stays short, its index is complete, and its reference follows the code."""
+
+from __future__ import annotations
+
+import re
+
+import code_reference
+import generate
+import pytest
+from word_count import CHECKOUT, handwritten_words, words_by_page
+
+from gossip.protocol.exchanging.config import PaceConfig
+from gossip.spec.experiment import TOP_LEVEL
+
+WORDS_MAX = 25_000
+README_WORDS_MAX = 900
+
+
+@pytest.mark.not_under_wine("has no git")
+@pytest.mark.skipif(not (CHECKOUT / ".git").exists(), reason="needs a git checkout")
+def test_the_manual_is_short() -> None:
+    assert 0 < sum(words_by_page().values()) <= WORDS_MAX, "python tests/style/word_count.py lists the pages"
+
+
+def test_the_readme_is_short() -> None:
+    assert handwritten_words((CHECKOUT / "README.md").read_text(encoding="utf-8")) <= README_WORDS_MAX
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("# Title\n| a | 5 % |\n|---|---|", 3),
+        ("```\ngossip demo --json\n```", 3),
+        ("<!-- generated: a -->\nno\n<!-- end -->\nyes\n<!-- generated: b -->\nno\n<!-- end -->", 1),
+        ("<!-- generated: a -->\nnever closed\n<!-- generated: b -->\nno\n<!-- end -->", 4),
+    ],
+)
+def test_code_counts_but_generated_blocks_and_punctuation_do_not(text: str, words: int) -> None:
+    assert handwritten_words(text) == words
+
+
+def test_the_index_lists_every_page() -> None:
+    docs = CHECKOUT / "docs"
+    listed = re.findall(r"^- \[.+?\]\((.+?)\)", (docs / "index.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - set(listed) == {"index.md"}
+
+
+@pytest.mark.parametrize("name", generate.PAGES)
+def test_the_committed_reference_is_current(name: str) -> None:
+    committed = (generate.FOLDER / f"{name}.md").read_text(encoding="utf-8")
+    assert committed.splitlines() == generate.page(name).splitlines(), "make reference writes it again"
+
+
+def test_a_key_without_a_description_is_named() -> None:
+    with pytest.raises(ValueError, match=r"differ in seed$"):
+        generate.key_table("name: A name.\nowner: A key.", TOP_LEVEL, {})
+
+
+def test_a_threshold_gets_the_comment_above_or_beside_it() -> None:
+    comments = {name: comment for name, _, comment in code_reference.fields_of(PaceConfig)}
+    assert comments["`every_min`"] and comments["`memory`"] and not comments["`every_max`"]
+
+
+def test_only_arguments_become_list_items() -> None:
+    text = code_reference.with_argument_list("Add. a, b: two\nnumbers. note: none. Raises E.", ["a", "b"])
+    assert text.split("\n\n") == ["Add.", "- **a, b**: two numbers. note: none.", "Raises E."]
