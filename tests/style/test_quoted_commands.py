@@ -57,6 +57,7 @@ def all_options() -> set[str]:
         return options_of(command).union(*map(below, children))
 
     scripts = [path for folder in ("analysis", "deploy", "examples") for path in (CHECKOUT / folder).rglob("*.py")]
+    scripts.append(CHECKOUT / "tests/released/interface/scripts.json")  # for options that are declared as keywords
     source = "".join(path.read_text(encoding="utf-8") for path in scripts)
     return below(cli) | set(re.findall(r'"(--[a-z0-9-]+)"', source)) | OF_OTHER_PROGRAMS
 
