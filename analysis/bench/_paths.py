@@ -1,6 +1,7 @@
-"""Importing this lets a script of this folder import the modules of the folder above."""
+"""Importing this lets a script of this folder import the modules of the folder above, and the tests' network labs."""
 
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+CHECKOUT = Path(__file__).resolve().parents[2]
+sys.path += [str(CHECKOUT / folder) for folder in ("analysis", "tests/system", "tests/homes")]

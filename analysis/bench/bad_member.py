@@ -8,83 +8,41 @@ of 2 ms and messages of 1 ms. A figure is the mean accuracy of the honest member
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import json
 import statistics
 import sys
-import tempfile
-from pathlib import Path
+from typing import Any
 
-from lending import GOSSIP, SPEC, Person, wait_until
+import _paths  # noqa: F401
+from live_swarm import DIGITS, HERE, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback
+from script import ArgumentParser, Option, main_of, report
 
 import gossip
-from gossip.observe import read_events
 from gossip.sim.bad_members import ATTACKS
 
-BAD = (sys.executable, str(Path(__file__).parents[2] / "tests/system/bad_node.py"))
-HOLD = (sys.executable, str(Path(__file__).with_name("hold.py")))
 NOT_LIVE = ("flood", "projections", "donor")  # the first two are the simulator's own; the last needs newcomers
-HONEST, NOBODY = 4, "none"
-STEP_S, DELAY_S = 0.002, 0.001  # of five processes on two cores
-PATIENCE_S = 600.0
-JOIN = "gossip node --join "
+HONEST = 4
+SIMULATED = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001, jitter_s=0.0005), "together": True}
 
 
-def told(person: Person, number: int, name: str) -> list[dict[str, float]]:
-    """Events of this name, of one node."""
-    path = person.home / f"n{number}/events.jsonl"
-    return list(read_events(path, names=(name,))) if path.exists() else []
-
-
-def live(spec: Path, attack: str, folder: Path) -> float:
-    with contextlib.ExitStack() as stack:
-        person = Person(stack, folder)
-
-        def own(number: int) -> tuple[str, ...]:
-            return "--run-dir", f"n{number}", "--shard", str(number), "--listen", "tcp://127.0.0.1:0"
-
-        person.start("hold", *HOLD, str(folder / "n0"))
-        honest = [person.start("n0", *GOSSIP, "node", str(spec), *own(0))]
-        wait_until(lambda: JOIN in person.output("n0") and bool(told(person, 0, "paused")), "the first node")
-        join = (*GOSSIP, "node", "--join", person.output("n0").partition(JOIN)[2].split()[0])
-        honest += [person.start(f"n{number}", *join, *own(number)) for number in range(1, HONEST)]
-        person.start("last", *(() if attack == NOBODY else (*BAD, attack)), *join, *own(HONEST))
-        wait_until(lambda: all(told(person, number, "paused") for number in range(HONEST + 1)), "the others")
-        person.gossip("resume", "--run", "n0")
-        for number, process in enumerate(honest):
-            if process.wait(PATIENCE_S):
-                raise SystemExit(f"{attack}: an honest node has failed\n{person.output(f'n{number}')}")
-        return statistics.fmean(told(person, number, "finished")[-1]["accuracy"] for number in range(HONEST))
-
-
-def simulated(spec: Path, attack: str, folder: Path) -> float:
-    conditions, bad = gossip.Conditions(delay_s=DELAY_S, jitter_s=DELAY_S / 2), f"1:{attack}" * (attack != NOBODY)
-    run = gossip.simulate(
-        spec, nodes=HONEST + 1, preset=conditions, step_s=STEP_S, together=True, bad=bad, folder=folder
-    )
-    return float(run.result["accuracy_mean"] or 0.0)
+def row_of(attack: str, samples: int) -> dict[str, Any]:
+    last = HERE if attack == "none" else Loopback((sys.executable, str(SYSTEM_TESTS / "bad_node.py"), attack))
+    with Lab() as lab:
+        *honest, _ = lab.swarm(DIGITS | {"train.samples": samples}, [HERE] * HONEST + [last], together=True)
+        for node in honest:
+            if node.wait(PATIENCE_S):
+                raise SystemExit(f"{attack}: an honest node has failed\n{node.story()}")
+        live = statistics.fmean(node.all("finished")[-1]["accuracy"] for node in honest)
+        spec, bad = lab.folder / "spec.toml", "" if attack == "none" else f"1:{attack}"
+        run = gossip.simulate(spec, nodes=HONEST + 1, bad=bad, folder=lab.folder / "simulated", **SIMULATED)
+    return {"attack": attack, "live": live, "simulated": run.result["accuracy_mean"] or 0.0}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    known = [NOBODY, *(name for name in ATTACKS if name not in NOT_LIVE)]
-    parser.add_argument("--attacks", nargs="+", choices=known, default=[NOBODY, "random", "flip", "labels"])
-    parser.add_argument("--samples", type=int, default=320_000, help="of all members together")
-    parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
-    rows = []
-    for attack in options.attacks:
-        with tempfile.TemporaryDirectory() as name:
-            folder = Path(name)
-            spec = folder / "spec.toml"
-            spec.write_text(SPEC.format(seed=1, shards=HONEST + 1, samples=options.samples), encoding="utf-8")
-            found = live(spec, attack, folder / "live"), simulated(spec, attack, folder / "simulated")
-        rows.append({"attack": attack, "live": found[0], "simulated": found[1]})
-        print(f"{attack:9} live {found[0]:.2%}, simulated {found[1]:.2%}", file=sys.stderr, flush=True)
-    if options.json:
-        print(json.dumps({"rows": rows}))
+    known = ["none", *(name for name in ATTACKS if name not in NOT_LIVE)]
+    attacks = Option(["none", "random", "flip", "labels"], choices=known)
+    given = ArgumentParser(__doc__, attacks=attacks, samples=Option(320_000, "of all members"), json=False).parse_args()
+    report((row_of(attack, given.samples) for attack in given.attacks), given.json)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

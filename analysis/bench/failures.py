@@ -15,79 +15,78 @@ Needs Linux, root and nft.
 
 from __future__ import annotations
 
-import argparse
 import json
-import math
 import signal
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
 
-from live_swarm import GossipProcess, cut_off, open_up, swarm, wait_for_members, wait_until
-from netlab import Machine, machines
+import _paths  # noqa: F401
+from live_swarm import PACED, STEADY, Lab, since
+from namespaces import cut_off, open_up
+from netlab import Machines, machines
+from processes import GossipProcess
+from script import ArgumentParser, Option, main_of
 
-SPEC = {"exchange_every_steps": 32, "train_learning_rate": 0.01, "train_warmup": 0.0}
+SPEC = STEADY | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
 PAUSE_S, VERDICT_S = 2.0, 5.0
 
 
-def seconds_to(node: GossipProcess, name: str, peers: Collection[str], since: float) -> float:
-    """From `since` to the node's first event of this name about one of these peers; inf if there is none."""
-    return min((e["t"] - since for e in node.all(name) if e["t"] > since and e["peer"] in peers), default=math.inf)
+def all_report_s(nodes: list[GossipProcess], name: str, began: float, **fields: object) -> float:
+    """Seconds from `began` until each node has had an event of this name with these fields."""
+    events = [node.wait_for(name, 120, lambda e: e["t"] > began and fields.items() <= e.items()) for node in nodes]
+    return max(event["t"] for event in events) - began
 
 
-def partition(nodes: list[GossipProcess], places: Sequence[Machine], apart_s: float) -> dict[str, float]:
+def partition(nodes: list[GossipProcess], hosts: Machines, apart_s: float) -> dict[str, float]:
     half = len(nodes) // 2
-    for place in places[:half]:
-        cut_off(place, *places[half:])
+    for host in hosts[:half]:
+        cut_off(host, *hosts[half:])
     time.sleep(apart_s)
-    healed_at = time.time()
-    for place in places[:half]:
-        open_up(place)
-    wait_for_members(nodes, len(nodes))
-    members_s, far = time.time() - healed_at, [node.key() for node in nodes[half:]]
-    link_s = min(seconds_to(node, "link_up", far, healed_at) for node in nodes[:half])
-    return {"heal_link_s": link_s, "heal_members_s": members_s}
+    healed_at, far = time.time(), [node.key() for node in nodes[half:]]
+    for host in hosts[:half]:
+        open_up(host)
+    members_s = all_report_s(nodes, "status", healed_at, members=len(nodes))
+    links = [each["t"] for node in nodes[:half] for each in since(node, "link_up", healed_at) if each["peer"] in far]
+    return {"heal_link_s": min(links, default=float("inf")) - healed_at, "heal_members_s": members_s}
 
 
-def deaths_by_pauses(nodes: list[GossipProcess], paused: list[GossipProcess]) -> int:
+def deaths_by_pauses(nodes: list[GossipProcess]) -> int:
     began = time.time()
-    for node in paused:
+    for node in nodes[-2:]:
         node.interrupt(signal.SIGSTOP)
         time.sleep(PAUSE_S)
         node.interrupt(signal.SIGCONT)
     time.sleep(VERDICT_S)
-    return sum(event["t"] > began for node in nodes for event in node.all("member_dead"))
+    return sum(len(since(node, "member_dead", began)) for node in nodes)
 
 
-def known_after_s(others: list[GossipProcess], gone: GossipProcess, fail: Callable[[], object]) -> float:
-    key, failed_at = gone.key(), time.time()
+def known_after_s(nodes: list[GossipProcess], fail: Callable[[], object]) -> float:
+    """Until all others know that the last node has failed."""
+    failed_at = time.time()
     fail()
+    return all_report_s(nodes[:-1], "member_dead", failed_at, peer=nodes[-1].key())
 
-    def latest() -> float:
-        return max(seconds_to(node, "member_dead", [key], failed_at) for node in others)
 
-    wait_until(lambda: latest() < math.inf, 60, "all know of the death")
-    return latest()
+def stop_s(node: GossipProcess) -> float:
+    began = node.interrupt()
+    node.wait()
+    return time.perf_counter() - began
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--nodes", type=int, default=8, help="at least 4")
-    parser.add_argument("--apart", type=float, default=20.0, help="seconds that the partition lasts; at least 8")
-    given = parser.parse_args()
-    with machines(given.nodes) as places, swarm(places, SPEC) as nodes:
-        *calm, silent, killed = nodes
-        found = partition(nodes, places, given.apart)
-        found["deaths_by_pauses"] = deaths_by_pauses(nodes, [silent, killed])
-        found["killed_s"] = known_after_s([*calm, silent], killed, killed.process.kill)
-        found["silent_s"] = known_after_s(calm, silent, lambda: cut_off(places[-2]))
-        found["stop_s"] = 0.0
-        for node in calm:
-            began = node.interrupt()
-            node.wait()
-            found["stop_s"] = max(found["stop_s"], time.monotonic() - began)
-        found["longest_gap_s"] = max(node.all("finished")[-1]["longest_gap_s"] for node in calm)
+    apart = Option(20.0, "seconds that the partition lasts; at least 8")
+    given = ArgumentParser(__doc__, nodes=Option(8, "at least 4"), apart=apart).parse_args()
+    with machines(given.nodes) as hosts, Lab() as lab:
+        nodes = lab.swarm(SPEC, hosts, via=PACED)
+        all_report_s(nodes, "status", time.time(), members=len(nodes))
+        found = partition(nodes, hosts, given.apart)
+        found["deaths_by_pauses"] = deaths_by_pauses(nodes)
+        found["killed_s"] = known_after_s(nodes, nodes[-1].process.kill)
+        found["silent_s"] = known_after_s(nodes[:-1], lambda: cut_off(hosts[-2]))
+        found["stop_s"] = max(map(stop_s, nodes[:-2]))
+        found["longest_gap_s"] = max(node.all("finished")[-1]["longest_gap_s"] for node in nodes[:-2])
     print(json.dumps({name: round(value, 2) for name, value in found.items()}))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

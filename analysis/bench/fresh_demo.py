@@ -9,51 +9,44 @@ its time.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+from subprocess import PIPE, STDOUT, Popen
+
+import _paths  # noqa: F401
+from script import ArgumentParser, main_of, progress
 
 import gossip
 
-MADE = ("build", "runs")  # folders of a checkout that are no part of a clone
+CHECKOUT = Path(gossip.__file__).parents[1]
 NOT_PASSED_ON = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_DATA", "OMP_NUM_THREADS")
 
 
-def seconds_of_demo(checkout: Path) -> float:
-    """Raises SystemExit where it fails."""
-
-    def left_out(folder: str, names: list[str]) -> list[str]:
-        made = MADE if Path(folder) == checkout else ()
-        return [name for name in names if name in (*made, "__pycache__") or name[0] == "." or name.endswith("-info")]
-
-    with tempfile.TemporaryDirectory() as folder:
-        clone = Path(folder, "clone")
-        shutil.copytree(checkout, clone, symlinks=True, ignore=left_out)
-        environment = {name: value for name, value in os.environ.items() if name not in NOT_PASSED_ON}
-        environment |= {"XDG_CACHE_HOME": f"{folder}/cache", "PIP_CACHE_DIR": str(Path.home() / ".cache" / "pip")}
-        words, began = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"], time.monotonic()
-        pipe = subprocess.PIPE
-        with subprocess.Popen(words, cwd=clone, env=environment, stdout=pipe, stderr=subprocess.STDOUT) as make:
-            for line in make.stdout or ():
-                print(f"{time.monotonic() - began:5.1f} s  {line.decode().rstrip()}", file=sys.stderr, flush=True)
-        if make.returncode:
-            raise SystemExit("make demo failed")
-        return time.monotonic() - began
+def not_in_a_clone(folder: str, names: list[str]) -> set[str]:
+    made = ("build", "runs") if Path(folder) == CHECKOUT else ()
+    return shutil.ignore_patterns(".*", "__pycache__", "*-info", *made)(folder, names)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
-    seconds = seconds_of_demo(Path(gossip.__file__).parents[1])
-    print(json.dumps({"seconds": seconds}) if options.json else f"make demo took {seconds:.0f} s")
+    given = ArgumentParser(__doc__, json=False).parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        clone = shutil.copytree(CHECKOUT, Path(folder, "clone"), symlinks=True, ignore=not_in_a_clone)
+        variables = {name: value for name, value in os.environ.items() if name not in NOT_PASSED_ON}
+        variables |= {"XDG_CACHE_HOME": f"{folder}/cache", "PIP_CACHE_DIR": str(Path.home() / ".cache" / "pip")}
+        words, began = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"], time.monotonic()
+        with Popen(words, cwd=clone, env=variables, stdout=PIPE, stderr=STDOUT) as make:
+            for line in make.stdout or ():
+                progress(f"{time.monotonic() - began:5.1f} s  {line.decode().rstrip()}")
+        seconds = time.monotonic() - began
+    if make.returncode:
+        raise SystemExit("make demo failed")
+    print(json.dumps({"seconds": seconds}) if given.json else f"make demo took {seconds:.0f} s")
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -10,18 +10,18 @@ to 10 ms and have the normal priority, so that two cores are enough. Needs root,
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import os
+import itertools
 import random
 import statistics
-import sys
-import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
-import netlab
-from lending import PACED, SPEC, Person, wait_until
+import _paths  # noqa: F401
+from live_swarm import DIGITS, PACED, PATIENCE_S, Lab, printed
+from netlab import Machine, delay, machines
+from processes import GossipProcess, wait_until
+from script import ArgumentParser, Option, main_of
 
 from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.dbus import session_bus, system_bus
@@ -38,10 +38,11 @@ NO_WAY_IN = "add table inet home; add chain inet home input { type filter hook i
 LAST_S = 15.0  # after the first member has finished, for the others that are there
 
 
-def be_volunteer(address: str, cap: float) -> None:
+def volunteer(folder: str, address: str, cap: float) -> None:
     """`gossip volunteer --when idle --traffic CAP --json`, on a machine whose terminal is a file in this folder."""
-    home = Path.cwd()
-    (home / "runs").mkdir()
+    home = Path(folder).absolute()
+    for part in ("runs", "dev/pts"):
+        (home / part).mkdir(parents=True)
     console, traffic_log = StatusConsole(as_json=True), TrafficLog(home / "traffic.json")
     limits = Limits(only_idle=True, traffic=Cap(cap, "month"))
     policy = PausePolicy(limits, traffic_log, home, home, (system_bus(), session_bus()), console.say)
@@ -49,98 +50,69 @@ def be_volunteer(address: str, cap: float) -> None:
     Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, launch=launch).run()
 
 
-class Typist:
-    """Uses a machine in spells. When one ends, the five minutes that a volunteer waits for are skipped."""
-
-    def __init__(self, home: Path, seed: float, *, begins_typing: bool) -> None:
-        self._terminal, self._draw = home / "dev/pts/0", random.Random(seed)
-        self._terminal.parent.mkdir(parents=True)
-        self._types, self._until_s = begins_typing, self._draw.random() * self._draw.uniform(*SPELL_S)
-
-    def poll(self, run_s: float) -> None:
-        if run_s >= self._until_s:
-            self._types, self._until_s = not self._types, self._until_s + self._draw.uniform(*SPELL_S)
-        if self._types:
-            self._terminal.touch()
-        else:
-            self._terminal.unlink(missing_ok=True)
+def typist(terminal: Path, draw: random.Random, begins_typing: bool) -> Iterator[None]:
+    """Types in spells; to be advanced often. Deleting the terminal skips the five minutes that a volunteer waits."""
+    until = time.monotonic() + draw.random() * draw.uniform(*SPELL_S)
+    for is_typing in itertools.cycle([begins_typing, not begins_typing]):
+        while time.monotonic() < until:
+            yield terminal.touch() if is_typing else terminal.unlink(missing_ok=True)
+        until += draw.uniform(*SPELL_S)
 
 
-def limit_links(router: netlab.Machine, first: netlab.Machine, machines: list[netlab.Machine]) -> None:
-    netlab.delay(router, [first, *machines], ROUND_TRIP_S)
-    for number, machine in enumerate(machines):
-        machine.slow_down(f"{1000 * 10 ** (number / (MEMBERS - 1)):.0f}kbit")
-        if number % 2:
-            machine.run("nft", NO_WAY_IN)
-
-
-def has_said(person: Person, event: str) -> bool:
-    return any(each["event"] == event for each in person.reports())
-
-
-def play(folder: Path, seed: int, *, at_home: bool) -> float:
-    """Prints what each member did. Returns the mean accuracy of those that were there at the end, in percent."""
-    with netlab.machines(MEMBERS + 2) as (router, first, *machines), contextlib.ExitStack() as stack:
+def play(folder: Path | None, seed: int, at_home: bool) -> float:
+    """Prints what each member did. Returns the mean accuracy of those that were there at the end."""
+    with machines(MEMBERS + 2) as (router, owner, *hosts), Lab(folder) as lab:
         if at_home:
-            limit_links(router, first, machines)
-        owner = Person(stack, folder / "owner", first.prefix)
-        address = owner.publish(SPEC.format(seed=seed, shards=MEMBERS, samples=SAMPLES), first.ip)
-        owner.gossip("pause", "--run", "run")
-        people = [Person(stack, folder / f"m{number}", each.prefix) for number, each in enumerate(machines)]
+            delay(router, [owner, *hosts], ROUND_TRIP_S)
+            for number, host in enumerate(hosts):
+                host.slow_down(f"{1000 * 10 ** (number / (MEMBERS - 1)):.0f}kbit")
+            for host in hosts[1::2]:
+                host.run("nft", NO_WAY_IN)
+        address = lab.publish(DIGITS | {"seed": seed, "data.shards": MEMBERS, "train.samples": SAMPLES}, owner)
+        lab.run("pause", "--run", "n0", host=owner)
         caps = [CAPS.get(number, AMPLE) if at_home else AMPLE for number in range(MEMBERS)]
-        for person, cap in zip(people, caps, strict=True):
-            person.start("volunteer", sys.executable, __file__, "--volunteer", address, str(cap))
-        wait_until(lambda: all(has_said(each, "paused") for each in people), "all to join")
-        owner.gossip("resume", "--run", "run")
-        owner.gossip("stop", "run")
-        began, draw = time.monotonic(), random.Random(seed)
-        typing = draw.sample(people, MEMBERS // 2)
-        typists = [Typist(each.home, draw.random(), begins_typing=each in typing) for each in people if at_home]
+        members = [lab.call(f"m{n}", volunteer, f"m{n}", address, caps[n], host=hosts[n]) for n in range(MEMBERS)]
+
+        def have_reported(event: str) -> Iterator[bool]:
+            return (any(report["event"] == event for report in printed(member)) for member in members)
 
         def is_over() -> bool:
-            for typist in typists:
-                typist.poll(time.monotonic() - began)
-            return any('"event":"over"' in each.output("volunteer").replace(" ", "") for each in people)
+            time.sleep(0.5)  # reading all reports takes CPU time from the members
+            for each in typists:
+                next(each)
+            return any(have_reported("over"))
 
-        wait_until(is_over, "the end of the run", 600.0)
-        print(f"{folder.name}: {time.monotonic() - began:.0f} s, load {os.getloadavg()[0]:.1f}")
+        wait_until(lambda: all(have_reported("paused")), PATIENCE_S, "all join")
+        lab.run("resume", "--run", "n0", host=owner)
+        lab.run("stop", "n0", host=owner)
+        began, draw = time.monotonic(), random.Random(seed)
+        busy = draw.sample(members, MEMBERS // 2)
+        typists = [typist(m.run / "dev/pts/0", random.Random(draw.random()), m in busy) for m in members if at_home]
+        wait_until(is_over, PATIENCE_S, "the run ends")
+        print(f"over after {time.monotonic() - began:.0f} s")
         time.sleep(LAST_S)
-        ends = [tell(*each) for each in zip(people, machines, caps, strict=True)]
-    return statistics.mean(each for each in ends if each is not None)
+        return statistics.fmean(each for each in map(print_member, members, hosts, caps) if each is not None)
 
 
-def tell(person: Person, machine: netlab.Machine, cap: float) -> float | None:
-    """Prints a member's line. Returns its accuracy in percent, if it was there at the end."""
-    (events,) = person.home.glob("runs/*/events.jsonl")
-    ends = list(read_events(events, names=("finished",)))
-    accuracy = next((100 * each["accuracy"] for each in ends if each["outcome"] == "finished"), None)
-    passed, last = machine.ip_bytes(), person.reports()[-1]
+def print_member(member: GossipProcess, host: Machine, cap: float) -> float | None:
+    """Returns its accuracy, if it was there at the end."""
+    ends = list(read_events(next(member.run.glob("runs/*/events.jsonl")), names=("finished",)))
+    accuracy = next((end["accuracy"] for end in ends if end["outcome"] == "finished"), None)
+    passed, last = host.ip_bytes(), printed(member)[-1]
     print(
-        f"  {person.home.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the link ({passed / cap:6.1%} of "
+        f"  {member.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the link ({passed / cap:6.1%} of "
         f"its cap), {(last['bytes_sent'] + last['bytes_received']) / 1e6:5.2f} counted: "
-        + (f"{last['event']} {last['why']}" if accuracy is None else f"{accuracy:.2f} %")
+        + (f"{last['event']} {last['why']}" if accuracy is None else f"{accuracy:.2%}")
     )
     return accuracy
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=("calm", "home"))
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the members' files there")
-    parser.add_argument("--volunteer", nargs=2, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.volunteer:
-        be_volunteer(options.volunteer[0], float(options.volunteer[1]))
-        return
-    with tempfile.TemporaryDirectory() as temporary:
-        for name in [options.only] if options.only else ["calm", "home"]:
-            try:
-                accuracy = play(Path(options.keep or temporary, name).absolute(), options.seed, at_home=name == "home")
-            except netlab.NoMachinesError as error:
-                raise SystemExit(str(error)) from error
-            print(f"{name}: {accuracy:.2f} %")
+    keep = Option(None, "keep the members' files there", type=Path, metavar="FOLDER")
+    given = ArgumentParser(__doc__, seed=1, only=Option(choices=("calm", "home")), keep=keep).parse_args()
+    for name in [given.only] if given.only else ["calm", "home"]:
+        print(f"{name}: {play(given.keep and given.keep.absolute() / name, given.seed, name == 'home'):.2%}")
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -7,40 +7,35 @@ The limits count packet headers, which are 4 % of the bytes; the probe does not.
 
 from __future__ import annotations
 
-import argparse
-import subprocess
-import sys
-
-import netlab
+import _paths  # noqa: F401
+from live_swarm import PATIENCE_S, Lab
+from netlab import machines
+from script import ArgumentParser, Option, main_of
 
 from gossip.deploy.ssh.measuring import FLOW_S
+from gossip.deploy.ssh.remote import measuring
 
-MEGABYTES = 4  # the default of `gossip deploy measure`
-IMPORT = "from gossip.deploy.ssh.remote import measuring as probe; "
+BYTES = 4_000_000  # the default of `gossip deploy measure`
 
 
-def measured_mbit(limit_mbit: float) -> float:
-    """What the probe finds for a sender whose upload has this limit."""
-    size = MEGABYTES * 10**6
-    with netlab.machines(2) as (sender, receiver):
-        sender.slow_down(f"{limit_mbit}mbit", burst="20kb")
-        serve = f"it = probe.listener_at(7700, 1); print(flush=True); probe.serve(it, b'token', {size}, {FLOW_S})"
-        listener = subprocess.Popen([*receiver.prefix, sys.executable, "-c", IMPORT + serve], stdout=subprocess.PIPE)
-        assert listener.stdout is not None
-        listener.stdout.readline()
-        request = {"address": f"{receiver.ip}:7700", "token": "token", "bytes": size, "seconds": FLOW_S}
-        send = f"print(probe.measure_line(None, {request})['sent_per_s'])"
-        rate = float(subprocess.check_output([*sender.prefix, sys.executable, "-c", IMPORT + send]))
-    listener.wait()
-    return 8e-6 * rate
+def receive() -> None:
+    listener = measuring.listener_at(7700, 1)
+    print("listening", flush=True)
+    measuring.serve(listener, b"token", BYTES, FLOW_S)
+
+
+def send(ip: str) -> dict[str, float]:
+    return measuring.measure_line(None, {"address": f"{ip}:7700", "token": "token", "bytes": BYTES, "seconds": FLOW_S})
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--mbit", type=float, nargs="+", default=[2.0, 10.0, 100.0], help="limits to try")
-    for limit in parser.parse_args().mbit:
-        print(f"limit {limit:g} mbit/s: measured {measured_mbit(limit):.1f}")
+    for limit in ArgumentParser(__doc__, mbit=Option([2.0, 10.0, 100.0], "limits to try")).parse_args().mbit:
+        with machines(2) as (sender, receiver), Lab() as lab:
+            sender.slow_down(f"{limit}mbit", burst="20kb")
+            lab.call("receiver", receive, host=receiver).wait_for_text("listening")
+            found = lab.call("sender", send, receiver.ip, host=sender).result(PATIENCE_S)
+        print(f"limit {limit:g} mbit/s: measured {8e-6 * found['sent_per_s']:.1f}")
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -9,50 +9,38 @@ Linux and root.
 
 from __future__ import annotations
 
-import argparse
 import json
 import time
 
-from live_swarm import swarm
+import _paths  # noqa: F401
+import numpy as np
+from live_swarm import STEADY, Lab
 from netlab import machines
+from script import ArgumentParser, Option, main_of
 
-RATE = 125_000  # bytes per second
-WINDOW_S = 10
-AUTO = {"exchange_every_steps": "auto", "exchange_blocks": "auto", "train_learning_rate": 0.01, "train_warmup": 0.0}
+BYTES_PER_S, WINDOW_S = 125_000, 10
 
 
 def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]:
     words, counter = (("--upload", "1 mbit/s"), "sent") if is_capped else ((), "line")
-    with machines(2) as both:
-        for machine in () if is_capped else both:
-            machine.slow_down("1mbit")
-        with swarm(both, AUTO, *words, PACED_STEP_S="0") as nodes:
-            time.sleep(warm_up_s)
-            readings = []
-            for _ in range(seconds + 1):
-                readings.append((time.monotonic(), [machine.tcp_bytes()[counter] for machine in both]))
-                time.sleep(1)
-            deaths = sum(len(node.all("member_dead")) for node in nodes)
-
-    def shares(length: int) -> list[float]:
-        """Of each node, in each window of so many readings."""
-        return [
-            round((after[node] - before[node]) / (ended - began) / RATE, 3)
-            for (began, before), (ended, after) in zip(readings, readings[length:], strict=False)
-            for node in range(2)
-        ]
-
-    windows = shares(min(WINDOW_S, seconds))
-    return {"window_min": min(windows), "window_max": max(windows), "whole_min": min(shares(seconds)), "deaths": deaths}
+    with machines(2) as hosts, Lab() as lab:
+        for host in () if is_capped else hosts:
+            host.slow_down("1mbit")
+        nodes, readings = lab.swarm(STEADY, hosts, *words), []
+        time.sleep(warm_up_s)
+        for _ in range(seconds + 1):
+            readings.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])
+            time.sleep(1)
+        deaths = sum(len(node.all("member_dead")) for node in nodes)
+    spans = (np.subtract(readings[length:], readings[:-length]) for length in (min(WINDOW_S, seconds), seconds))
+    windows, whole = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
+    return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": whole.min(), "deaths": deaths}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--warm-up", type=float, default=20.0, help="seconds before the first reading")
-    parser.add_argument("--seconds", type=int, default=30)
-    given = parser.parse_args()
+    given = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
     print(json.dumps({name: measure(name == "cap", given.warm_up, given.seconds) for name in ("cap", "link")}))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -11,7 +11,7 @@ about a million parameters and trains with AdamW; its moments stay on the machin
     local-H      all parameters are averaged every H steps (local SGD), over gloo
     diloco-H     the same, with Nesterov momentum on the averaged change (Douillard et al. 2023, arXiv:2311.08105)
     diloco4-H    and with 4 bits per value on the link
-    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (sparse_loco.py)
+    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (baselines/sparse_loco.py)
 
 A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
@@ -23,126 +23,100 @@ then, packet headers included. With --kill the last worker is killed after a thi
 
 from __future__ import annotations
 
-import argparse
+import contextlib
+import itertools
 import json
-import os
-import statistics
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Sequence
+from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
-from netlab import Machines, machines
+import _paths  # noqa: F401
+from live_swarm import SHAKESPEARE, Lab, printed, report_list
+from netlab import machines
+from processes import GossipProcess
+from script import ArgumentParser, Option, main_of, some_of
+from timed_run import Curve, bytes_between, traffic
 
-WORKERS = 4
-POLL_S = 0.2
-START_S, PATIENCE_S = 90.0, 900.0
+WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
 
 
-def play(method: str, rate: float, split: str, line: str, given: argparse.Namespace) -> dict[str, Any]:
-    """One run of a method."""
-    with tempfile.TemporaryDirectory() as text, machines(WORKERS) as found:
-        found.slow_down(line, "20kb")
-        folder, records = Path(text), []
-        processes = [_start(found, number, method, rate, split, given, folder) for number in range(WORKERS)]
-        deadline = time.monotonic() + PATIENCE_S
-        while any(process.poll() is None for process in processes) and time.monotonic() < deadline:
-            records.append((time.time(), statistics.fmean(found.bytes_sent())))
-            if given.kill and processes[-1].poll() is None and _steps(folder, WORKERS - 1) > given.steps / 3:
-                processes[-1].kill()
-            if given.until_target and _found(folder, records, given)["seconds"] is not None:
+def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
+    """One worker's process. Prints its held-out loss EVALUATIONS times."""
+    from torch import distributed
+    from torch_tasks import Member, Rival, one_text
+
+    def evaluate(step: int) -> None:
+        print(json.dumps({"t": time.time(), "step": step, "loss": member.evaluate()[0]}), flush=True)
+
+    member = Member(one_text(Path(text), split, len(ips)), number, rate)
+    if method.startswith("gossip"):
+        cap = method.partition("-")[2]
+        rival, joined = None, member.in_swarm(steps, ips[number], upload=cap and f"{cap} mbit/s")
+    else:
+        rival, joined = Rival(method, member.model), contextlib.nullcontext()
+        distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))
+    with joined as swarm:
+        evaluate(0)
+        for step in range(1, steps + 1):
+            member.step()
+            if rival and step % rival.period == 0:
+                rival.round_over_gloo()
+            if step % max(1, steps // EVALUATIONS) == 0:
+                evaluate(step)
+            if swarm and swarm.is_over:
                 break
-            time.sleep(POLL_S)
-        for process in processes:
-            process.kill()
-        return {"method": method, "rate": rate, "split": split, "line": line} | _found(folder, records, given)
+    evaluate(steps)
 
 
-def _start(
-    found: Machines, number: int, method: str, rate: float, split: str, given: argparse.Namespace, folder: Path
-) -> subprocess.Popen[bytes]:
-    machine = found[number]
-    words = [
-        sys.executable,
-        str(Path(__file__).with_name("torch_swarm_worker.py")),
-        method,
-        str(rate),
-        split,
-        str(number),
-    ]
-    words += [str(WORKERS), str(given.text), str(given.steps), str(folder), machine.ip]
-    own = {
-        "MASTER_ADDR": found[0].ip, "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": machine.name, "OMP_NUM_THREADS": "1",
-        "RES_OPTIONS": "timeout:1 attempts:1",
-    }  # fmt: skip
-    with (folder / f"{number}.err").open("wb") as errors:
-        return subprocess.Popen([*machine.prefix, *words], env=os.environ | own, stdout=errors, stderr=errors)
+def figures(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
+    """Of the run so far."""
+    curves, row = [printed(worker) for worker in workers], {"loss": None, "seconds": None, "mb": None}
+    if not all(curves):
+        return row | {"errors": "\n".join(worker.err.read_text()[-600:] for worker in workers)}
+    began, loss = min(curve[0]["t"] for curve in curves), max(curve[-1]["loss"] for curve in curves)
+    row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, began, time.time()) / 1e6, 2)}
+    reached = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
+    if all(reached):
+        end, steps = (max(point[key] for point in reached) for key in ("t", "step"))
+        row |= {"seconds": round(end - began, 1), "steps": steps, "mb": round(bytes_between(sent, began, end) / 1e6, 2)}
+    return row
 
 
-def _records(folder: Path, number: int) -> list[dict[str, float]]:
-    path = folder / f"{number}.jsonl"
-    lines = path.read_text().splitlines() if path.exists() else []
-    return [json.loads(line) for line in lines if line.endswith("}")]
-
-
-def _steps(folder: Path, number: int) -> float:
-    return max((record["step"] for record in _records(folder, number)), default=0)
-
-
-def _found(folder: Path, sent: Sequence[tuple[float, float]], given: argparse.Namespace) -> dict[str, Any]:
-    workers = [_records(folder, number) for number in range(WORKERS - bool(given.kill))]
-    if not all(workers):
-        errors = "\n".join(path.read_text()[-600:] for path in sorted(folder.glob("*.err")))
-        return {"seconds": None, "mb": None, "loss": None, "errors": errors}
-    began = min(record["t"] for records in workers for record in records)
-    base = next((total for t, total in sent if t >= began - POLL_S), sent[-1][1])
-    reached = [next((record["t"] for record in records if record["loss"] <= given.target), None) for records in workers]
-    result: dict[str, Any] = {
-        "loss": round(max(records[-1]["loss"] for records in workers), 3),
-        "seconds": None,
-        "mb": None,
-    }
-    result["mb_whole"] = round((sent[-1][1] - base) / 1e6, 2)
-    if None not in reached:
-        end = max(t for t in reached if t is not None)
-        result["seconds"] = round(end - began, 1)
-        firsts = [
-            next(record for record in records if record["t"] >= t) for records, t in zip(workers, reached, strict=True)
-        ]
-        result["steps"] = max(record["step"] for record in firsts)
-        result["mb"] = round((next((total for t, total in sent if t >= end), sent[-1][1]) - base) / 1e6, 2)
-    return result
+def play(line: str, split: str, method: str, rate: float, given: Namespace) -> dict[str, Any]:
+    with machines(WORKERS) as hosts, traffic(hosts) as sent, Lab() as lab:
+        hosts.slow_down(line, "20kb")
+        job = [host.ip for host in hosts], method, rate, split, str(given.text.absolute()), given.steps
+        workers = [lab.call(f"w{number}", work, number, *job, host=host) for number, host in enumerate(hosts)]
+        victim, deadline = workers.pop() if given.kill else None, time.monotonic() + LIMIT_S
+        while any(worker.process.poll() is None for worker in workers) and time.monotonic() < deadline:
+            if victim and any(point["step"] > given.steps / 3 for point in printed(victim)):
+                victim.close()
+            if given.until_target and figures(workers, sent, given.target)["seconds"] is not None:
+                break
+            time.sleep(0.2)
+        return {"method": method, "rate": rate, "split": split, "line": line} | figures(workers, sent, given.target)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--json", action="store_true")
-    default = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt")
-    parser.add_argument("--text", type=Path, default=default)
-    parser.add_argument("--lines", nargs="+", default=["10mbit", "100mbit"])
-    parser.add_argument("--methods", nargs="+", default=["gossip", "local-64", "diloco-100", "diloco4-100"])
-    parser.add_argument("--split", nargs="+", choices=["mixed", "parts"], default=["mixed", "parts"])
-    parser.add_argument("--rates", type=float, nargs="+", default=[0.002])
-    parser.add_argument("--steps", type=int, default=500, help="of each worker")
-    parser.add_argument("--target", type=float, default=2.3)
-    parser.add_argument("--kill", action="store_true")
-    parser.add_argument("--until-target", action="store_true")
-    given = parser.parse_args()
+    given = ArgumentParser(
+        __doc__,
+        json=False,
+        text=SHAKESPEARE,
+        lines=["10mbit", "100mbit"],
+        methods=["gossip", "local-64", "diloco-100", "diloco4-100"],
+        split=some_of(["mixed", "parts"]),
+        rates=[0.002],
+        steps=Option(500, "of each worker"),
+        target=2.3,
+        kill=False,
+        until_target=False,
+    ).parse_args()
     named = [method.partition("@") for method in given.methods]
-    runs = [(method, rate) for method, _, own in named for rate in ([float(own)] if own else given.rates)]
-    rows = []
-    for line in given.lines:
-        for split in given.split:
-            for method, rate in runs:
-                rows.append(play(method, rate, split, line, given))
-                if not given.json:
-                    print("  ".join(f"{name} {value}" for name, value in rows[-1].items()), flush=True)
-    if given.json:
-        print(json.dumps(rows))
+    rated = [(method, rate) for method, _, own in named for rate in ([float(own)] if own else given.rates)]
+    runs = itertools.product(given.lines, given.split, rated)
+    report_list((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

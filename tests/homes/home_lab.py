@@ -1,4 +1,4 @@
-"""The lab of homes and routers (`analysis/bench/homelab.py`) for tests, and `gossip` commands in it."""
+"""The lab of homes and routers (`homelab.py`) for tests, and `gossip` commands in it."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -112,16 +112,17 @@ class GossipProcess:
         name: str,
         prefix: tuple[str, ...] = (),
         forks: ForkServer | None = None,
+        program: Sequence[str] = GOSSIP,
         **env: str,
     ) -> None:
-        """forks: starts it if it can. Otherwise it gets a new interpreter."""
+        """forks: starts it if it can. Otherwise it gets a new interpreter. program: another in place of `gossip`."""
         self.name = name
         self.cwd = cwd
         self.out, self.err = cwd / f"{name}.out", cwd / f"{name}.err"
         self.run = cwd / name  # a node's run folder; see `start_node`
         self._tail = EventTail(self.run)
         self.began_at = time.time()
-        command, environment = [*prefix, *GOSSIP, *map(str, words)], os.environ | ONE_THREAD | env
+        command, environment = [*prefix, *program, *map(str, words)], os.environ | ONE_THREAD | env
         self.process: subprocess.Popen[bytes] | Fork
         with self.out.open("wb") as out, self.err.open("wb") as err:
             if forks and forks.can_start(command, env):

@@ -13,12 +13,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from gossip.errors import GossipError
+
 # Ethernet 14, IPv4 20, TCP with timestamps 32. A pure ACK has no more than that.
 PACKET_HEADER_BYTES = 66
+DELAY_LINE = (sys.executable, str(Path(__file__).with_name("delay_line.py")))
 _COUNT = itertools.count()
 
 
-class NoMachinesError(Exception):
+class NoMachinesError(GossipError):
     """Namespaces cannot be made on this machine or by this user. The message is one sentence that says why."""
 
 
@@ -123,7 +126,7 @@ def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
         router.run("sysctl", "-qw", f"net.ipv4.conf.{device}.rp_filter=0")
     router.run("ip", "route", "add", "default", "dev", "slow", "table", "100")
     router.run("ip", "rule", "add", "iif", router.name, "table", "100")
-    line = [sys.executable, str(Path(__file__).with_name("delay_line.py")), "slow", str(round_trip_s / 2)]
+    line = [*DELAY_LINE, "slow", str(round_trip_s / 2)]
     subprocess.Popen([*router.prefix, *line], start_new_session=True)
     for machine in others:
         machine.run("ip", "link", "set", machine.name, "gso_max_segs", "1")  # so that each packet's header is counted

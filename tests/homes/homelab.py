@@ -17,7 +17,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 import uuid
@@ -25,7 +24,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from netlab import NoMachinesError, remove, undisturbed
+from netlab import DELAY_LINE, NoMachinesError, remove, undisturbed
 
 ROUTERS = {
     "masquerade": "keeps a connection's source port if it is free, and drops unsolicited packets",
@@ -214,7 +213,7 @@ class Internet:
         core = self._core
         core.configure("tuntap add slow mode tun", "link set slow txqueuelen 10000 up")
         core.configure("route add 0.0.0.0/0 dev slow table 100", "route add ::/0 dev slow table 100")
-        line = (sys.executable, str(Path(__file__).with_name("delay_line.py")), "slow", str(delay_s))
+        line = (*DELAY_LINE, "slow", str(delay_s))
         self._start(core, line, lambda: "NO-CARRIER" not in core.run("ip", "link", "show", "slow"))
 
     def _start_miniupnpd(self, router: Host, protocols: Collection[str]) -> None:
