@@ -7,24 +7,17 @@
 Each is trained twice: with classes that only one node holds, and with a tenth of everybody's pictures on top (`[data]
 share`). Accuracy is that of the nodes' own models on the held-out pictures, the mean and the worst; a guess is 1 %.
 Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
-
-    python analysis/caltech101.py --init runs/cifar10 [--data GOSSIP_DATA/caltech101-subset] [--samples 80000]
-        [--only autograd modern retrained]
 """
 
-from __future__ import annotations
-
-import argparse
 import os
-import statistics
-import sys
-import tempfile
 import time
-from collections.abc import Sequence
+from argparse import Namespace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lab import main_of
+from grid import Row, grid, scratch
+from script import ArgumentParser, Option, main_of, report, some_of
 
 import gossip
 from gossip.data.sources.preparing import ImageOptions
@@ -34,7 +27,6 @@ from gossip.spec.own_data import Prepared, like, preparation_of, suggested
 
 NODES, CLASSES, SIDE = 4, 26, 128  # of 102 classes, each of four nodes holds 26 at most
 TRAINED = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
-MODELS, SHARES = ("autograd", "modern", "retrained"), ("", "10%")
 
 
 def prepared(source: Path, options: ImageOptions) -> Prepared:
@@ -43,7 +35,7 @@ def prepared(source: Path, options: ImageOptions) -> Prepared:
 
 
 def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
-    """The values of an experiment with one of the MODELS."""
+    """The values of an experiment with the model of that name."""
     if name == "retrained":
         if init is None:
             raise SystemExit("retrained needs --init: a run of gossip train cifar10, or its model")
@@ -58,29 +50,26 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
     return table
 
 
-def main(words: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--data", type=Path, default=Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset"))
-    parser.add_argument("--init", default="")
-    parser.add_argument("--samples", type=int, default=80_000)
-    parser.add_argument("--only", nargs="+", choices=MODELS, default=MODELS)
-    given = parser.parse_args(words)
-    init = model_file(given.init) if given.init else None
-    print(f"{'model':12}{'share':>7}{'mean':>8}{'worst':>8}{'seconds':>9}{'MB':>8}")
-    for name in given.only:
-        for share in SHARES:
-            table = experiment(name, given.data, init)
-            table["data"] |= {"partition": f"classes({CLASSES})", "share": share}
-            table["train"]["samples"] = given.samples
-            began = time.monotonic()
-            with tempfile.TemporaryDirectory() as folder:
-                run = gossip.train(table, nodes=NODES, folder=f"{folder}/run")
-            seconds = time.monotonic() - began
-            found = [100 * node["accuracy"] for node in run.nodes]
-            sent = sum(node["bytes_sent"] for node in run.nodes) / 1e6
-            shown = f"{statistics.fmean(found):8.1f}{min(found):8.1f}{seconds:9.0f}{sent:8.1f}"
-            print(f"{name:12}{share or 'none':>7}{shown}", flush=True)
+def play(given: Namespace, model: str, share: str) -> Row:
+    table = experiment(model, given.data, model_file(given.init) if given.init else None)
+    changes = {"data.partition": f"classes({CLASSES})", "data.share": share, "train.samples": given.samples}
+    began = time.monotonic()
+    with scratch() as folder:
+        run = gossip.train(table, changes, nodes=NODES, folder=folder / "run")
+    cost = {"seconds": time.monotonic() - began, "mb": sum(node["bytes_sent"] for node in run.nodes) / 1e6}
+    return {"mean": run.result["accuracy_mean"], "worst": run.result["accuracy_min"], **cost}
+
+
+def main() -> None:
+    given = ArgumentParser(
+        __doc__,
+        data=Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset"),
+        init=Option("", "a run of `gossip train cifar10`, or its model"),
+        samples=80_000,
+        only=some_of(["autograd", "modern", "retrained"]),
+    ).parse_args()
+    report(grid(partial(play, given), model=given.only, share=["", "10%"]))
 
 
 if __name__ == "__main__":
-    sys.exit(main_of(lambda: main(sys.argv[1:])))
+    main_of(main)

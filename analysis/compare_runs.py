@@ -1,27 +1,22 @@
 """What differed between these runs, and how did they end? One column per run.
 
-    python analysis/compare_runs.py RUN RUN... [--json]
-
 The first rows are the settings that differ: keys of the experiment files, and conditions of simulations. Then come the
-accuracy of the worst node and of the mean model, seconds of training, MB sent by all nodes, finished exchanges, the
+accuracy of the worst node and of the mean model, seconds of training, bytes sent by all nodes, finished exchanges, the
 share of exchanges that failed (lost, or too late), and the share of blocks that exchanges could not mix.
 """
 
-from __future__ import annotations
-
-import argparse
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
 
-from lab import Run, main_of, read_runs, table
+from lab import RUNS, Run, read_runs
+from script import ArgumentParser, main_of, table
 
 from gossip.data.recipes import read_recipe
 from gossip.observe import strict_json
+from gossip.spec.experiment import by_dotted_key
 
 IDENTITY = ("name", "owner", "node.listen")  # these keys do not change how a run goes
-SIMULATED = "simulated."
-ABSENT = "-"
 
 
 def settings_of(run: Run) -> dict[str, Any]:
@@ -34,15 +29,7 @@ def settings_of(run: Run) -> dict[str, Any]:
     if str(run.spec["data"]["recipe"]).endswith(".toml"):  # a run's own copy, which has the same name in every folder
         recipe = read_recipe(run.folder / "recipe.toml")
         own["data.recipe"] = f"{recipe.name} {sha256(repr(recipe).encode()).hexdigest()[:6]}"
-    return dict(_flat(run.spec)) | own | dict(_flat(conditions, SIMULATED))
-
-
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{key}.")
-        elif f"{prefix}{key}" not in IDENTITY:
-            yield f"{prefix}{key}", value
+    return dict(by_dotted_key(run.spec)) | own | {f"simulated.{key}": value for key, value in conditions.items()}
 
 
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
@@ -52,13 +39,13 @@ def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
     that one run is real and the other simulated.
     """
     found = [settings_of(run) for run in runs]
-    keys = dict.fromkeys(key for settings in found for key in settings)
+    keys = dict.fromkeys(key for settings in found for key in settings if key not in IDENTITY)
     values = {key: [settings.get(key) for settings in found] for key in keys}
     return {key: row for key, row in values.items() if _differ(key, row)}
 
 
 def _differ(key: str, values: Sequence[Any]) -> bool:
-    known = [value for value in values if value is not None or not key.startswith(SIMULATED)]
+    known = [value for value in values if value is not None or not key.startswith("simulated.")]
     return any(value != known[0] for value in known)
 
 
@@ -78,39 +65,19 @@ def outcome_of(run: Run) -> dict[str, Any]:
     }
 
 
-OUTCOMES = ("worst node", "mean model", "seconds", "MB sent", "exchanges", "failed", "blocks failed")
-
-
-def cells(outcome: dict[str, Any]) -> list[str]:
-    """The outcome as text, a cell for each name in OUTCOMES."""
-    shares = {key: ABSENT if value is None else f"{value:.1%}" for key, value in outcome.items()}
-    return [
-        shares["accuracy_min"],
-        shares["accuracy_of_mean_model"],
-        f"{outcome['seconds']:.1f}",
-        f"{outcome['bytes_sent'] / 1e6:.1f}",
-        f"{outcome['exchanges']:,}",
-        shares["exchanges_failed_share"],
-        shares["blocks_failed_share"],
-    ]
-
-
-def _shown(value: Any) -> str:
-    return ABSENT if value in (None, "") else f"{value:g}" if isinstance(value, float) else str(value)
-
-
 def comparison(runs: Sequence[Run]) -> str:
     """The whole table."""
-    settings = [(key, *map(_shown, values)) for key, values in differences(runs).items()]
-    outcomes = zip(OUTCOMES, *(cells(outcome_of(run)) for run in runs), strict=True)
-    return table(("", *(run.name for run in runs)), [*settings, *outcomes])
+
+    def shown(value: Any) -> str:
+        return "-" if value in (None, "") else f"{value:g}" if isinstance(value, float) else str(value)
+
+    outcomes = [outcome_of(run) for run in runs]
+    rows = differences(runs) | {key: [outcome[key] for outcome in outcomes] for key in outcomes[0]}
+    return table(("", *(run.name for run in runs)), [(key, *map(shown, values)) for key, values in rows.items()])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("runs", nargs="+", metavar="RUN", help="a run's folder, or its name under runs/")
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    options = parser.parse_args()
+    options = ArgumentParser(__doc__, runs=RUNS, json=False).parse_args()
     runs = read_runs(options.runs)
     print(comparison(runs))
     if options.json:

@@ -4,80 +4,49 @@ An experiment's nodes step in turn in one process, with the package's own traine
 points of the run a newcomer takes its state from two random donors, one fragment per step of the swarm, and compares
 them as a node does (gossip.protocol.newcomers.donor_check). At every second point this is repeated for each kind of
 lie, with a liar in the place of one donor.
-
-    python analysis/donor_comparison.py deploy/experiments/mnist-mlp.toml --joins 100
 """
 
-from __future__ import annotations
-
-import argparse
-import math
 import random
-from collections import Counter
-from collections.abc import Callable
-from pathlib import Path
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 
 import numpy as np
+from grid import Row
+from script import Argument, ArgumentParser, Option, main_of, report
+from workloads import shard_trainer
 
 import gossip
-from gossip.codec.fragment import Fragment, fragment_count
+from gossip.codec.fragment import Fragment
 from gossip.data.store import load_dataset
-from gossip.models.model import build_model
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, liars
-from gossip.training.trainer import Trainer
 
-AUDITED = 2
-Lie = Callable[[Fragment, np.random.Generator], None]
-
-
-def scaled(factor: float) -> Lie:
-    def lie(fragment: Fragment, _: np.random.Generator) -> None:
-        fragment.x_peaks[:] = np.minimum(fragment.x_peaks * abs(factor), 2.0**20)
-        if factor < 0:
-            fragment.x_levels[:] = -fragment.x_levels
-
-    return lie
+AUDITED = 2  # fragments that are fetched from both donors
+LIES = ("x 1000", "x 10", "x -1", "x 0", "noise", "shuffled")
 
 
-def noise(fragment: Fragment, generator: np.random.Generator) -> None:
-    fragment.x_levels[:] = generator.integers(-127, 128, fragment.x_levels.size)
-
-
-def shuffled(fragment: Fragment, generator: np.random.Generator) -> None:
-    """Numbers of the right size in the wrong places, as in an untrained model from another seed."""
-    generator.shuffle(fragment.x_levels)
-
-
-LIES: dict[str, Lie] = {
-    "x 1000": scaled(1000),
-    "x 10": scaled(10),
-    "x -1": scaled(-1),
-    "x 0": scaled(0),
-    "noise": noise,
-    "shuffled": shuffled,
-}
+def falsify(fragment: Fragment, lie: str, rng: np.random.Generator) -> None:
+    if lie == "noise":
+        fragment.x_levels[:] = rng.integers(-127, 128, fragment.x_levels.size)
+    elif lie == "shuffled":  # numbers of the right size in the wrong places, as in an untrained model of another seed
+        rng.shuffle(fragment.x_levels)
+    elif lie == "x -1":
+        fragment.x_levels[:] = -fragment.x_levels
+    else:
+        fragment.x_peaks[:] = np.minimum(fragment.x_peaks * float(lie.removeprefix("x ")), 2.0**20)
 
 
 class Swarm:
-    """One trainer per shard, which step in turn, and a newcomer that never trains."""
+    """One trainer per shard, and two newcomers that never train, named by the samples on which they judge donors."""
 
     def __init__(self, experiment: gossip.Experiment, seed: int) -> None:
-        self.experiment, self.draw = experiment, random.Random(seed)
-        self.noise = np.random.default_rng(seed)
-        self.dataset = load_dataset(experiment.recipe)
-        self.nodes = [self.trainer(shard, 100 * seed + shard) for shard in range(experiment.data.shards)]
-        self.newcomer, self.by_own_shard = (self.trainer(0, 100 * seed + 99) for _ in range(2))
-        own = experiment.indices_of(0, self.dataset.train_labels)[: len(self.newcomer._probe_labels)]
-        self.by_own_shard._probe_images = np.ascontiguousarray(self.dataset.train_images[own])
-        self.by_own_shard._probe_labels = np.ascontiguousarray(self.dataset.train_labels[own])
-        self.exchanges = 0
-
-    def trainer(self, shard: int, order_seed: int) -> Trainer:
-        spec = self.experiment
-        indices = spec.indices_of(shard, self.dataset.train_labels)
-        model = build_model(spec.layers, spec.recipe.mean, spec.recipe.std)
-        return Trainer(spec.train, spec.seed, model, self.dataset, indices, order_seed=order_seed)
+        self.experiment, self.draw, self.noise = experiment, random.Random(seed), np.random.default_rng(seed)
+        data = load_dataset(experiment.recipe)
+        self.nodes = [shard_trainer(experiment, data, n, 100 * seed + n) for n in range(experiment.data.shards)]
+        usual, other = (shard_trainer(experiment, data, 0, 100 * seed + 99) for _ in range(2))
+        own = experiment.indices_of(0, data.train_labels)[: len(usual._probe_labels)]
+        other._probe_images, other._probe_labels = data.train_images[own], data.train_labels[own]
+        self.newcomers = {"held-out samples": usual, "own shard": other}
 
     @property
     def progress(self) -> float:
@@ -88,33 +57,30 @@ class Swarm:
             node.progress = self.progress
             node.step()
             if (node.steps + 2 * number) % self.experiment.exchange.every_steps_first == 0:
-                self.exchange(node, self.draw.choice([other for other in self.nodes if other is not node]))
+                peer = self.draw.choice([other for other in self.nodes if other is not node])
+                offer = node.replica.offer(node.steps, self.experiment.exchange.blocks_first, False)
+                node.replica.apply(node.steps, peer.replica.respond(offer)[0])
 
-    def exchange(self, node: Trainer, peer: Trainer) -> None:
-        self.exchanges += 1
-        request = node.replica.offer(self.exchanges, self.experiment.exchange.blocks_first, False)
-        assert request is not None
-        node.replica.apply(self.exchanges, peer.replica.respond(request)[0])
-
-    def join(self, lie: Lie | None = None) -> tuple[DonorsCompared, DonorsCompared, bytes]:
-        """Its comparison on held-out samples, that on its own shard, and the liar's key, which is b"" without a lie."""
+    def join(self, lie: str = "") -> tuple[dict[str, DonorsCompared], bytes]:
+        """Each newcomer's comparison, and the liar's key, which is b"" without a lie."""
         donors = dict(zip((b"a", b"b"), self.draw.sample(self.nodes, 2), strict=True))
         liar = self.draw.choice(list(donors)) if lie else b""
-        count = fragment_count(self.newcomer.replica.mixer.n_blocks)
+        count = self.nodes[0].replica.fragments
         audited = self.draw.sample(range(count), min(AUDITED, count))
+        for newcomer in self.newcomers.values():
+            newcomer.replica.begin_loading()
         for index in range(count):
             for peer in donors if index in audited else [self.draw.choice(list(donors))]:
                 fragment = donors[peer].replica.fragment(index)
-                assert fragment is not None
-                if lie is not None and peer == liar:
-                    lie(fragment, self.noise)
-                for newcomer in (self.newcomer, self.by_own_shard):
+                if peer == liar:
+                    falsify(fragment, lie, self.noise)
+                for newcomer in self.newcomers.values():
                     newcomer.replica.load_fragment(index, peer, fragment, index in audited)
                 self.step()
-        compared = [newcomer.compare_donors(tuple(donors)) for newcomer in (self.newcomer, self.by_own_shard)]
-        for newcomer in (self.newcomer, self.by_own_shard):
-            newcomer.replica.take_fragments()  # ready for the next join
-        return compared[0], compared[1], liar
+        compared = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
+        for newcomer in self.newcomers.values():
+            newcomer.replica.end_loading(is_whole=False)  # back to the untrained model, for the next join
+        return compared, liar
 
 
 def join_at(share: float) -> float:
@@ -127,42 +93,30 @@ def strain(compared: DonorsCompared) -> float:
     return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS) for entry in compared.losses)
 
 
+def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
+    honest, verdicts = [], defaultdict(Counter)
+    for number in range(joins):
+        while swarm.progress < join_at((number + 0.5) / joins):
+            swarm.step()
+        honest.append(swarm.join()[0])
+        for lie in LIES if number % 2 else ():
+            compared, liar = swarm.join(lie)
+            found = liars(compared["held-out samples"])
+            verdict = "caught" if found == [liar] else "both" if liar in found else "other" if found else "passed"
+            verdicts[lie][verdict] += 1
+    for name in swarm.newcomers:
+        strains, refused = [strain(each[name]) for each in honest], sum(bool(liars(each[name])) for each in honest)
+        yield {"judged on": name, "refused": refused, "strain_max": max(strains), "strain_median": np.median(strains)}
+    yield from ({"lie": lie, **counts} for lie, counts in verdicts.items())
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("experiment", type=Path, nargs="+")
-    parser.add_argument("--joins", type=int, default=100, help="honest ones, over the whole run")
-    parser.add_argument("--seed", type=int, default=1)
-    options = parser.parse_args()
-    for path in options.experiment:
-        swarm = Swarm(gossip.experiment(path), options.seed)
-        honest: list[tuple[float, DonorsCompared, DonorsCompared]] = []
-        caught: Counter[tuple[str, str]] = Counter()
-        for number in range(options.joins):
-            while swarm.progress < join_at((number + 0.5) / options.joins):
-                swarm.step()
-            held_out, own, _ = swarm.join()
-            honest.append((swarm.progress, held_out, own))
-            for name, lie in LIES.items() if number % 2 else ():
-                compared, _, liar = swarm.join(lie)
-                found = liars(compared)
-                verdict = "caught" if found == [liar] else "both" if liar in found else "other" if found else "passed"
-                caught[name, verdict] += 1
-        print(f"{path.stem}, seed {options.seed}: {len(honest)} honest joins")
-        for which, label in ((1, "held-out samples"), (2, "own shard")):
-            alarms = sum(bool(liars(entry[which])) for entry in honest)
-            strains = [strain(entry[which]) for entry in honest]
-            worst = honest[int(np.argmax(strains))]
-            at = f"{worst[0]:.0%} of the run, {[round(e.loss, 3) for e in worst[which].losses]}, untrained "
-            print(
-                f"  on {label}: {alarms} refused; strain at most {max(strains):.2f}, at {at}"
-                f"{worst[which].untrained:.2f}; median {np.median(strains):.2f}"
-            )
-        to_untrained = [max(e.loss for e in c.losses) / c.untrained for _, c, _ in honest if math.isfinite(c.untrained)]
-        early = [round(share, 2) for share in to_untrained[:: max(1, len(to_untrained) // 12)]]
-        print(f"  worse donor's loss by the untrained model's, along the run: {early}")
-        for name in LIES:
-            print(f"  {name}: { ({verdict: n for (lie, verdict), n in caught.items() if lie == name}) }")
+    files, joins = Argument(text="experiment files", nargs="+"), Option(100, "honest ones, over the whole run")
+    given = ArgumentParser(__doc__, experiment=files, joins=joins, seed=1).parse_args()
+    for path in given.experiment:
+        print(path)
+        report(rows_of(Swarm(gossip.experiment(path), given.seed), given.joins))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

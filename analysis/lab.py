@@ -1,25 +1,20 @@
-"""What the scripts of this folder share: reading runs, plain tables, pictures, and errors in one line.
-
-A run is the folder that `gossip train`, `gossip simulate` or `gossip node` leaves. Only pictures need matplotlib, so it
-is imported when the first one is drawn.
-"""
+"""Reads the folders of finished runs, and draws pictures. Only pictures need matplotlib."""
 
 from __future__ import annotations
 
-import os
-import sys
 from argparse import ArgumentTypeError
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from script import Argument, Option
 
 from gossip.errors import GossipError, MissingExtraError
 from gossip.history import accuracy_of
 from gossip.observe import Event, read_events
 from gossip.runs import RunFolder
 from gossip.runs.timeline import Moment, moments_of
-from gossip.ui import streams
 from gossip.util.text import decode, parse_toml
 
 if TYPE_CHECKING:
@@ -78,31 +73,6 @@ def _as_of_a_swarm(result: dict[str, Any], events: Iterable[Event]) -> dict[str,
     return result | whole | {"nodes": [result], "seconds": moments[-1].seconds if moments else 0.0}
 
 
-# -- Output ------------------------------------------------------------------------------------------
-
-
-def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Aligned text: the first column to the left, all others to the right."""
-    lines = [list(columns), *([str(cell) for cell in row] for row in rows)]
-    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
-    lines.insert(1, ["-" * width for width in widths])
-    return "\n".join(
-        "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]).rstrip() for line in lines
-    )
-
-
-def main_of(command: Callable[[], None]) -> None:
-    """Run a script's command. Errors that the user can correct end it with one line instead of a traceback."""
-    streams.prepare()
-    try:
-        command()
-        sys.stdout.flush()
-    except BrokenPipeError:  # the reader of a pipe has closed it, as `head` does
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except (GossipError, OSError) as error:
-        sys.exit(str(error))
-
-
 def sheet(columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float = 3.4) -> tuple[Figure, list[Axes]]:
     """An empty picture of width x height inches, and its panels row by row. "C0", "C1" ... are its colours.
 
@@ -132,3 +102,7 @@ def save(figure: Figure, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=150)
     print(path)
+
+
+RUNS = Argument(text="a run's folder, or its name under runs/", nargs="+", metavar="RUN")
+OUT = Option(text="draw it: a .png, .svg or .pdf", type=picture_file)

@@ -13,26 +13,20 @@ model to a partner, by one of these rules:
     iid       every node holds samples of all classes
     non-iid   each region holds different classes, and all its nodes the same samples; also called "unlike regions"
 
-The rules take turns, seed by seed. Accuracy is the mean over the nodes' own models on all held-out samples.
-
-    python analysis/regions.py [--regions 2 4] [--splits iid non-iid] [--rules any near half]
-        [--how-often 0.25] [--seeds 1 2 3] [--nodes 16] [--steps 300] [--data-dir FOLDER]
+Accuracy is the mean over the nodes' own models on all held-out samples.
 """
 
-from __future__ import annotations
-
-import argparse
-import itertools
 import math
-import statistics
-import sys
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from argparse import Namespace
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from unittest.mock import patch
 
-import msgspec
-from lab import main_of
+from grid import Row, grid
+from script import ArgumentParser, Option, main_of, report, some_of
+from simulated import simulate
+from workloads import experiment_of, standardised
 
 import gossip
 from gossip.protocol import node, progress
@@ -42,38 +36,8 @@ from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
 
-STEP_S, BATCH, RATE, STD = 0.02, 32, 0.05, (0.30811,)
-EVERY_STEPS, BLOCKS = 8, 0.4
-EVALUATIONS = (
-    4  # evaluations per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send
-)
-SPLITS, RULES = ("iid", "unlike regions"), ("any", "near", "half")
-
-
-@dataclass(frozen=True, slots=True)
-class Played:
-    """One run."""
-
-    accuracy: float
-    accuracy_min: float
-    mb_between: float  # regions
-    mb_sent: float
-
-
-class NearPacing(Pacing):
-    """Chooses partners of other regions less often."""
-
-    regions: Mapping[bytes, int]  # of all nodes, by key; set by `rule`, as is the next one
-    how_often: float
-
-    def __init__(self, exchanges: Exchanges, settings: NodeSettings, scale: RateScale) -> None:
-        super().__init__(exchanges, settings, scale)
-        self._own = self.regions[settings.key]
-        near = sum(region == self._own for region in self.regions.values()) - 1
-        self._far_weight = far_weight(self.how_often, near, len(self.regions) - 1 - near)
-
-    def weight_of(self, peer: bytes) -> float:
-        return super().weight_of(peer) * (1.0 if self.regions[peer] == self._own else self._far_weight)
+LAYERS, STEP_S, BATCH = ["dense 32", "relu", "dense classes"], 0.02, 32
+EVALUATIONS = 4  # per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send
 
 
 def far_weight(how_often: float, near: int, far: int) -> float:
@@ -84,85 +48,53 @@ def far_weight(how_often: float, near: int, far: int) -> float:
     return how_often * near / (near + (1 - how_often) * far) if near else 1.0
 
 
-@contextmanager
-def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> Iterator[None]:
-    """Nodes that are made within this context choose their partners by the rule of that name."""
-    shipped = node.Pacing
-    if name == "near":
-        NearPacing.regions, NearPacing.how_often = regions, how_often
-        node.Pacing = NearPacing  # type: ignore[misc]
-    try:
-        yield
-    finally:
-        node.Pacing = shipped  # type: ignore[misc]
+def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> AbstractContextManager[object]:
+    """Nodes that are made within this context choose their partners by the rule of that name. regions: by key."""
+
+    class NearPacing(Pacing):
+        def __init__(self, exchanges: Exchanges, settings: NodeSettings, scale: RateScale) -> None:
+            super().__init__(exchanges, settings, scale)
+            self._near = {key for key, region in regions.items() if region == regions[settings.key]}
+            self._far_weight = far_weight(how_often, len(self._near) - 1, len(regions) - len(self._near))
+
+        def weight_of(self, peer: bytes) -> float:
+            return super().weight_of(peer) * (1.0 if peer in self._near else self._far_weight)
+
+    return patch.object(node, "Pacing", NearPacing if name == "near" else Pacing)
 
 
-def experiment_of(name: str, split: str, regions: int, nodes: int, steps: int, seed: int) -> gossip.Experiment:
-    by_region = f"classes({math.ceil(10 / regions)})", regions  # node n holds shard n modulo `shards`
-    partition, shards = ("iid", nodes) if split == "iid" else by_region
-    experiment = gossip.experiment(
-        {
-            "name": "regions",
-            "seed": seed,
-            "data": {"recipe": "mnist", "sample": 16_000, "partition": partition, "shards": shards},
-            "model": {"layers": ["dense 32", "relu", "dense classes"]},
-            "train": {"samples": nodes * steps * BATCH, "batch": BATCH, "learning_rate": RATE},
-            "exchange": {"every_steps": EVERY_STEPS, "blocks": BLOCKS / 2 if name == "half" else BLOCKS},
-        }
-    )
-    return msgspec.structs.replace(experiment, recipe=msgspec.structs.replace(experiment.recipe, std=STD))
-
-
-def play(name: str, split: str, regions: int, seed: int, options: argparse.Namespace) -> Played:
-    """Train once with the rule of that name."""
-    places = {SimSwarm(seed).key_of(f"n{number}"): number % regions for number in range(options.nodes)}
-    with tempfile.TemporaryDirectory() as folder, rule(name, places, options.how_often):
-        result = gossip.simulate(
-            experiment_of(name, split, regions, options.nodes, options.steps, seed),
-            nodes=options.nodes,
-            preset=gossip.Conditions(speed_spread=2.0, regions=regions),
-            seed=seed,
-            step_s=STEP_S,
-            together=True,
-            folder=folder,
-            data_dir=options.data_dir,
-        ).result
-    between, sent = sum(result["bytes_between_regions"].values()), sum(node["bytes_sent"] for node in result["nodes"])
-    return Played(result["accuracy_mean"], result["accuracy_min"], between / 1e6, sent / 1e6)
+def play(given: Namespace, regions: int, split: str, partners: str, seed: int) -> Row:
+    # Node n holds shard n modulo `shards`, and lies in region n modulo `regions`.
+    partition, shards = ("iid", given.nodes) if split == "iid" else (f"classes({math.ceil(10 / regions)})", regions)
+    places = {SimSwarm(seed).key_of(f"n{number}"): number % regions for number in range(given.nodes)}
+    changes = {"name": "regions", "data.sample": 16_000, "data.partition": partition, "data.shards": shards}
+    changes |= {"exchange.every_steps": 8, "exchange.blocks": 0.2 if partners == "half" else 0.4}
+    experiment = experiment_of(LAYERS, changes, seed, samples=given.nodes * given.steps * BATCH, learning_rate=0.05)
+    experiment = standardised(experiment).on_this_machine(data_dir=given.data_dir)
+    conditions = gossip.Conditions(speed_spread=2.0, regions=regions)
+    with rule(partners, places, given.how_often), patch.object(progress, "EVALUATIONS", EVALUATIONS):
+        result = simulate(experiment, nodes=given.nodes, seed=seed, conditions=conditions, step_s=STEP_S, together=True)
+    return {
+        "accuracy": result["accuracy_mean"],
+        "worst": result["accuracy_min"],
+        "mb_between_regions": sum(result["bytes_between_regions"].values()) / 1e6,
+        "mb": sum(each["bytes_sent"] for each in result["nodes"]) / 1e6,
+    }
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--regions", type=int, nargs="+", default=[2, 4])
-    parser.add_argument("--splits", nargs="+", choices=(*SPLITS, "non-iid"), default=SPLITS)
-    parser.add_argument("--rules", nargs="+", choices=RULES, default=RULES, help="the first is what others are held to")
-    parser.add_argument("--how-often", type=float, default=0.25, help='"near" chooses other regions so often')
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--nodes", type=int, default=16)
-    parser.add_argument("--steps", type=int, default=300, help="of each node")
-    parser.add_argument("--data-dir", default="", help="a folder that holds the data files")
-    options = parser.parse_args()
-    progress.EVALUATIONS = EVALUATIONS
-    print("| regions | data | partners | accuracy | worst node | MB between regions | saved | MB in all |")
-    print("|---|---|---|---|---|---|---|---|", flush=True)
-    for regions, split in itertools.product(options.regions, options.splits):
-        runs: dict[str, list[Played]] = {name: [] for name in options.rules}
-        for seed, name in itertools.product(options.seeds, options.rules):
-            runs[name].append(play(name, split, regions, seed, options))
-            print(f"{regions} regions, {split}, seed {seed}, {name}: {runs[name][-1]}", file=sys.stderr, flush=True)
-        first = _mean(runs[options.rules[0]], "mb_between")
-        for name, played in runs.items():
-            between = _mean(played, "mb_between")
-            print(
-                f"| {regions} | {split} | {name} | {_mean(played, 'accuracy'):.2%} "
-                f"| {min(run.accuracy_min for run in played):.2%} | {between:.2f} | {1 - between / first:.0%} "
-                f"| {_mean(played, 'mb_sent'):.2f} |",
-                flush=True,
-            )
-
-
-def _mean(runs: Sequence[Played], figure: str) -> float:
-    return statistics.fmean(getattr(run, figure) for run in runs)
+    given = ArgumentParser(
+        __doc__,
+        regions=[2, 4],
+        splits=Option(["iid", "unlike regions"], choices=["iid", "unlike regions", "non-iid"]),
+        rules=some_of(["any", "near", "half"]),
+        how_often=0.25,
+        seeds=[1, 2, 3],
+        nodes=16,
+        steps=Option(300, "of each node"),
+        data_dir="",
+    ).parse_args()
+    report(grid(partial(play, given), given.seeds, regions=given.regions, split=given.splits, partners=given.rules))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,5 @@
 """Who sent what to whom in a run, and what did compression save?
 
-    python analysis/traffic.py RUN [--out traffic.png] [--json]
-
 The first table has all bytes of the sockets (above IP), by kind. The second has the bytes from each node to each other
 node, without handshakes and heartbeats. The third has the parts of payloads, before and after lz4. Bits per parameter
 are all bytes of exchanges, over the parameters offered in finished ones. Headers, encryption and lost exchanges count.
@@ -11,31 +9,19 @@ no row in the second table. The folder of a single node gives one row there. For
 two tables begin with that start.
 """
 
-from __future__ import annotations
-
-import argparse
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
 
-from lab import Run, main_of, picture_file, read_run, save, sheet, table
+from lab import OUT, RUNS, Run, read_run, save, sheet
+from script import Argument, ArgumentParser, main_of, table
 
 from gossip.kernels.blocks import BLOCK
 from gossip.observe import strict_json
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 NODES_SHOWN = 12  # a table with more columns is hard to read
 # Kind in the events -> name in the tables.
-WORDS = {
-    "offer": "offers",
-    "answer": "answers",
-    "exchange": "refusals",
-    "fragment": "states",
-    "state": "states",
-    "membership": "membership",
-}
+WORDS = {"offer": "offers", "answer": "answers", "exchange": "refusals", "fragment": "states", "state": "states"}
 EXCHANGED = ("offers", "answers", "refusals")
 
 
@@ -55,46 +41,34 @@ def bits_per_parameter(run: Run) -> float | None:
     return 8 * sent / (blocks * BLOCK) if blocks else None
 
 
-def told(run: Run) -> dict[str, Any]:
-    """What --json prints."""
-    sent = [dict(zip(("from", "to", "what", "bytes"), parcel, strict=True)) for parcel in parcels(run)]
-    names = ("bytes_by_kind", "lz4_gain_by_kind")
-    return {
-        "run": str(run.folder),
-        **{name: run.result[name] for name in names},
-        "sent": sent,
-        "bits_per_parameter": bits_per_parameter(run),
-    }
-
-
-# -- Tables ------------------------------------------------------------------------------------------
+def matrix(run: Run) -> tuple[list[str], dict[str, list[int]]]:
+    """All nodes' names, n2 before n10, and the bytes to each of them from each node that reported what it sent."""
+    sent: dict[str, Counter[str]] = {}
+    for sender, receiver, _, count in parcels(run):
+        sent.setdefault(sender, Counter())[receiver] += count
+    names = sorted(set(sent).union(*sent.values()), key=lambda name: (len(name), name))
+    return names, {sender: [sent[sender][name] for name in names] for sender in names if sender in sent}
 
 
 def by_kind(run: Run) -> str:
     """MB sent of each kind. Exchanges also by offers, answers and refusals, as far as nodes reported them."""
-    sent = {kind: ways["sent"] for kind, ways in run.result["bytes_by_kind"].items()}
-    total = sum(sent.values()) or 1
-    halves: Counter[str] = Counter()
+    sent = Counter({kind: ways["sent"] for kind, ways in run.result["bytes_by_kind"].items()})
+    total = sent.total() or 1
     for _, _, what, count in parcels(run):
-        halves[what] += count
-    rows = []
-    for kind, count in sorted(sent.items(), key=lambda item: -item[1]):
-        rows.append((kind, f"{count / 1e6:,.3f}", f"{count / total:.2%}"))
-        if kind == "exchange":
-            parts = ((what, halves[what]) for what in EXCHANGED if halves[what])
-            rows += [(f"  {what}", f"{part / 1e6:,.3f}", f"{part / total:.2%}") for what, part in parts]
+        if what in EXCHANGED:
+            sent[f"exchange, of which {what}"] += count
+    rows = [(kind, f"{count / 1e6:,.3f}", f"{count / total:.2%}") for kind, count in sorted(sent.items())]
     return table(("kind", "MB sent", "share"), rows)
 
 
 def by_pair(run: Run) -> str:
     """kB from each row's node to each column's."""
-    sent = _matrix(run)
-    names = _names(sent)
+    names, sent = matrix(run)
     if not names:
         return "no node said whom it sent what: there was one only, or the run is an old one"
     if len(names) > NODES_SHOWN:
         return f"{len(names)} nodes: too many for a table from each to each; --out draws it, --json has the numbers"
-    rows = [(a, *(f"{sent[a, b] / 1e3:,.0f}" if sent[a, b] else "-" for b in names)) for a in _senders(sent)]
+    rows = [(name, *(f"{count / 1e3:,.0f}" if count else "-" for count in row)) for name, row in sent.items()]
     return table(("kB from, to", *names), rows)
 
 
@@ -109,32 +83,12 @@ def by_part(run: Run) -> str:
     return table(("part of payloads", "MB raw", "MB sent", "lz4 saved"), rows)
 
 
-def _matrix(run: Run) -> Counter[tuple[str, str]]:
-    sent: Counter[tuple[str, str]] = Counter()
-    for sender, receiver, _, count in parcels(run):
-        sent[sender, receiver] += count
-    return sent
-
-
-def _names(sent: Counter[tuple[str, str]]) -> list[str]:
-    """All senders and receivers, n2 before n10."""
-    return sorted({name for pair in sent for name in pair}, key=lambda name: (len(name), name))
-
-
-def _senders(sent: Counter[tuple[str, str]]) -> list[str]:
-    """Nodes that reported what they sent."""
-    return [name for name in _names(sent) if any(sender == name for sender, _ in sent)]
-
-
-# -- A picture ---------------------------------------------------------------------------------------
-
-
-def figure(run: Run) -> Figure:
+def draw(run: Run, path: Path) -> None:
     """Left who sent to whom; right the parts of payloads, raw and as sent."""
     picture, (pairs, parts) = sheet(2, height=3.8)
-    sent = _matrix(run)
-    senders, names = _senders(sent) or ["nobody"], _names(sent) or ["nobody"]
-    image = pairs.imshow([[sent[a, b] / 1e6 for b in names] for a in senders], cmap="Blues", vmin=0)
+    names, sent = matrix(run)
+    senders, names = list(sent) or ["nobody"], names or ["nobody"]
+    image = pairs.imshow([[count / 1e6 for count in row] for row in sent.values()] or [[0]], cmap="Blues", vmin=0)
     picture.colorbar(image, ax=pairs, label="MB", shrink=0.8)
     pairs.grid(visible=False)
     every = -(-len(names) // NODES_SHOWN)
@@ -147,23 +101,21 @@ def figure(run: Run) -> Figure:
     parts.barh(labels, [gain["stored"] / 1e6 for _, gain in gains], color="C0", height=0.45, label="as sent")
     parts.set(title="parts of payloads", xlabel="MB" if len(senders) == 1 else "MB, all nodes")
     parts.legend(loc="lower right")
-    return picture
+    save(picture, path)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("run", metavar="RUN", help="a run's folder, or its name under runs/")
-    parser.add_argument("--out", type=picture_file, help="draw it: a .png, .svg or .pdf")
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    options = parser.parse_args()
+    options = ArgumentParser(__doc__, run=Argument(text=RUNS.text), out=OUT, json=False).parse_args()
     run = read_run(options.run)
     bits = bits_per_parameter(run)
     print(by_kind(run), by_pair(run), by_part(run), sep="\n\n")
     print(f"\n{bits:.2f} bits per parameter exchanged" if bits else "\nno exchange")
     if options.out:
-        save(figure(run), options.out)
+        draw(run, options.out)
     if options.json:
-        print(strict_json(told(run)))
+        sent = [dict(zip(("from", "to", "what", "bytes"), parcel, strict=True)) for parcel in parcels(run)]
+        totals = {name: run.result[name] for name in ("bytes_by_kind", "lz4_gain_by_kind")}
+        print(strict_json({"run": str(run.folder), **totals, "sent": sent, "bits_per_parameter": bits}))
 
 
 if __name__ == "__main__":

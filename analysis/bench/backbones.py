@@ -1,8 +1,7 @@
-"""How fast the backbones' forward passes are, beside onnxruntime's, and how much memory they need.
+"""Are the backbones' forward passes as fast as onnxruntime's, and how much memory do they need?
 
-onnxruntime runs the graph of `gossip export`, with all of its optimisations. Both get the same random pictures. They
-take turns, in alternating order, so that other programs slow both alike. A ratio is the median over the turns of
-onnxruntime's time divided by ours, with the least and the largest in brackets.
+onnxruntime runs the graph of `gossip export`, with all of its optimisations. Both take turns on the same random
+pictures. "ratio" is the median over the turns of onnxruntime's time divided by ours.
 
     one thread        CPU time of the calling thread
     all cores         wall time, with a picture on each core
@@ -15,19 +14,18 @@ onnxruntime's time divided by ours, with the least and the largest in brackets.
     OPENBLAS_NUM_THREADS=1 python analysis/bench/backbones.py [--turns 9] [NAME ...]
 """
 
-from __future__ import annotations
-
-import argparse
 import resource
-import statistics
-import subprocess
 import sys
-import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
+import _paths  # noqa: F401
 import numpy as np
+from grid import Row
+from script import Argument, ArgumentParser, main_of, report
+from timing import paired
 
 from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.backbones.extractor import Extractor
@@ -43,10 +41,9 @@ def random_pictures(backbone: Backbone, cores: int) -> np.ndarray:
     return np.random.default_rng(0).integers(0, 256, (count, *backbone.shape), np.uint8)
 
 
-def peak_mb(backbone: Backbone) -> float:
-    """Of a child. On Linux its peak starts at this process's, so this comes before anything is loaded here."""
-    command = [sys.executable, __file__, "--memory", backbone.name]
-    return float(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+def peak_mb(name: str) -> float:
+    Extractor(BACKBONES[name]).features_of_all(random_pictures(BACKBONES[name], available_cores()))
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6
 
 
 def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], np.ndarray]:
@@ -60,57 +57,40 @@ def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], n
     return lambda picture: session.run(None, {"images": picture[None]})[0][0]
 
 
-def compare(label: str, runs: list[Callable], pictures: np.ndarray, clock: Callable[[], float], turns: int) -> float:
-    """Print a line about `runs`, ours and onnxruntime's. Returns our seconds per picture."""
-    seconds: tuple[list[float], list[float]] = ([], [])
-    for run in runs:
-        list(run(pictures))
-    for turn in range(turns):
-        for side in (turn % 2, 1 - turn % 2):
-            began = clock()
-            list(runs[side](pictures))
-            seconds[side].append((clock() - began) / len(pictures))
-    ratios = [theirs / ours for ours, theirs in zip(*seconds, strict=True)]
-    ours, theirs = map(statistics.median, seconds)
-    print(
-        f"  {label:17} {1 / ours:6.1f} pictures/s, onnxruntime {1 / theirs:6.1f}: "
-        f"ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-    )
-    return ours
-
-
-def measure(backbone: Backbone, turns: int) -> None:
+def measure(backbone: Backbone, turns: int) -> Iterator[Row]:
     cores, graph = available_cores(), backbone_to_onnx(backbone).SerializeToString()
     ours, theirs = Extractor(backbone).load().features, onnxruntime_features(graph, 1)
-    few, many = random_pictures(backbone, 1), random_pictures(backbone, cores)
-    seconds = compare("one thread", [partial(map, ours), partial(map, theirs)], few, time.thread_time, turns)
-    gflop = seconds * gflops()
+
+    def compare(on: str, first: Callable, second: Callable) -> Row:
+        pictures = random_pictures(backbone, 1 if on == "one thread" else cores)
+        threads = 1 if on == "one thread" else 1 + cores  # this one, and the pool's
+        seconds = np.array(paired(lambda: list(first(pictures)), lambda: list(second(pictures)), threads, turns))
+        least, ratio, largest = np.quantile(seconds[:, 1] / seconds[:, 0], [0, 0.5, 1])
+        per_s = len(pictures) / np.median(seconds[:, 0])
+        return {"on": on, "pictures_per_s": per_s, "ratio": ratio, "least": least, "largest": largest}
+
+    row = compare("one thread", partial(map, ours), partial(map, theirs))
+    yield row | {"gflop": gflops() / row["pictures_per_s"], "in the catalog": backbone.gflop}
     with ThreadPoolExecutor(cores) as pool:
-        pooled, split = partial(pool.map, ours), partial(map, onnxruntime_features(graph, cores))
-        compare("all cores", [pooled, partial(pool.map, theirs)], many, time.perf_counter, turns)
-        compare("all cores, split", [pooled, split], many, time.perf_counter, turns)
-    features = ours(few[0])
-    cosine = features @ theirs(few[0]) / np.linalg.norm(features)
-    print(f"  cosine {cosine:.6f}; gflop {gflop:.2f}, in the catalog {backbone.gflop}")
+        yield compare("all cores", partial(pool.map, ours), partial(pool.map, theirs))
+        yield compare("all cores, split", partial(pool.map, ours), partial(map, onnxruntime_features(graph, cores)))
+    picture = random_pictures(backbone, 1)[0]
+    yield {"cosine of both results": f"{ours(picture) @ theirs(picture) / np.linalg.norm(ours(picture)):.6f}"}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(BACKBONES)}; default: all")
-    parser.add_argument("--turns", type=int, default=9)
-    parser.add_argument("--memory", choices=BACKBONES, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    if arguments.memory:
-        backbone = BACKBONES[arguments.memory]
-        Extractor(backbone).features_of_all(random_pictures(backbone, available_cores()))
-        print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6)
-        return
-    if unknown := set(arguments.names) - set(BACKBONES):
+    parser = ArgumentParser(__doc__, names=Argument(text=f"of {', '.join(BACKBONES)} [all]", nargs="*"), turns=9)
+    given = parser.parse_args()
+    names = given.names or list(BACKBONES)
+    if unknown := set(names) - set(BACKBONES):
         parser.error(f"no backbone {', '.join(sorted(unknown))}; expected {', '.join(BACKBONES)}")
-    for name, megabytes in {name: peak_mb(BACKBONES[name]) for name in arguments.names or BACKBONES}.items():
-        print(f"{name}, {available_cores()} cores: memory {megabytes:.0f} MB")
-        measure(BACKBONES[name], arguments.turns)
+    # On Linux a child's peak starts at this process's, so this comes before anything is loaded here.
+    with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as children:
+        peaks = {name: children.submit(peak_mb, name).result() for name in names}
+    for name in names:
+        print(f"{name}, {available_cores()} cores: memory {peaks[name]:.0f} MB")
+        report(measure(BACKBONES[name], given.turns))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -1,7 +1,5 @@
 """What does it cost to prepare data, to train while it arrives, and to train on more than fits into memory?
 
-    python analysis/bench/data.py [--json] [--only prepare arrival swarm memory] [--kills 200]
-
     prepare      The time that Pillow alone takes to decode and resize the pictures of GOSSIP_DATA/caltech101-subset to
                  128 x 128, with a thread per core, divided by that of `gossip data prepare`, in turns; the median of
                  the ratios.
@@ -16,130 +14,73 @@
                  random moment, N times. No file may differ from an undisturbed run's, and at most one chunk may be sent
                  again.
 
-All but the first need root: they use network namespaces and control groups.
+arrival, swarm and memory need root: they use network namespaces and control groups.
 """
 
-from __future__ import annotations
-
-import argparse
-import hashlib
 import io
 import json
 import os
-import random
-import statistics
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from timeit import timeit
 
+import _paths  # noqa: F401
 import arrival
+import data_kills
+import data_memory
 import numpy as np
+from grid import Row, scratch
 from PIL import Image
+from script import ArgumentParser, Option, line_of, main_of
 
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.data.sources.trees import open_tree
 from gossip.platforms.limits import available_cores
 
-PARTS = ("prepare", "arrival", "swarm", "memory")
-SIDE = 128
-ROUNDS = 3
-LIFE_S = (0.5, 4.0)  # of a process that is killed; it needs a second to begin
+SIDE, ROUNDS = 128, 3
 
 
-def bare(pictures: Sequence[bytes]) -> float:
-    """Seconds for all of them with nothing but Pillow."""
-
-    def pixels(content: bytes) -> np.ndarray:
-        with Image.open(io.BytesIO(content)) as picture:
-            return np.asarray(picture.convert("RGB").resize((SIDE, SIDE), Image.Resampling.LANCZOS))
-
-    began = time.perf_counter()
-    with ThreadPoolExecutor(available_cores()) as pool:
-        for _ in pool.map(pixels, pictures):
-            pass
-    return time.perf_counter() - began
+def pixels(content: bytes) -> np.ndarray:
+    with Image.open(io.BytesIO(content)) as picture:
+        return np.asarray(picture.convert("RGB").resize((SIDE, SIDE), Image.Resampling.LANCZOS))
 
 
-def ours(source: Path) -> float:
-    """Seconds of `prepare`, from the list of files to the manifest."""
-    with tempfile.TemporaryDirectory() as folder:
-        began = time.perf_counter()
-        prepare(plan(open_source(source), ImageOptions(size=(SIDE, SIDE))), Path(folder), "bench")
-        return time.perf_counter() - began
+def timed_prepare(source: Path) -> Row:
+    tree, options, rounds = open_tree(source), ImageOptions(size=(SIDE, SIDE)), []
+    pictures = [tree.read(name) for name in tree.pictures]
+    for _ in range(ROUNDS):
+        with ThreadPoolExecutor(available_cores()) as pool, scratch() as folder:
+            bare_s = timeit(lambda: list(pool.map(pixels, pictures)), number=1)
+            prepare_s = timeit(lambda: prepare(plan(open_source(source), options), folder, "bench"), number=1)
+        rounds.append((bare_s, prepare_s, bare_s / prepare_s))
+    bare_s, prepare_s, ratio = np.median(rounds, 0)
+    return {"pictures": len(pictures), "bare_s": bare_s, "prepare_s": prepare_s, "prepare": ratio}
 
 
-def digest(folder: Path) -> dict[str, str]:
-    return {
-        str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(folder.rglob("*"))
-        if path.is_file()
-    }
+def source_of(name: str) -> Path:
+    if not (folder := Path(os.environ.get("GOSSIP_DATA", ""), name)).is_dir():
+        raise SystemExit(f"GOSSIP_DATA names no folder with {name} in it")
+    return folder.absolute()
 
 
-def killed(source: Path, kills: int, seed: int = 1) -> dict[str, Any]:
-    """How many processes were killed, and the files that differ from an undisturbed run's.
-
-    One that ends before it is killed leaves its data set; the next begins another.
-    """
-    draw, hits, runs = random.Random(seed), 0, 1
-    with tempfile.TemporaryDirectory() as text:
-        folder = Path(text)
-        words = [sys.executable, "-m", "gossip", "data", "prepare", str(source), "--size", str(SIDE), "--out"]
-        quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-        subprocess.run([*words, folder / "calm"], check=True, **quiet)
-        while hits < kills:
-            process = subprocess.Popen([*words, folder / f"{runs}"], **quiet)
-            try:
-                process.wait(draw.uniform(*LIFE_S))
-                runs += 1
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-                hits += 1
-        subprocess.run([*words, folder / f"{runs}"], check=True, **quiet)
-        calm = digest(folder / "calm")
-        found = {number: digest(folder / f"{number}") for number in range(1, runs + 1)}
-        differ = {name for each in found.values() for name, _ in calm.items() ^ each.items()}
-        return {"kills": hits, "data_sets": runs, "differ": sorted(differ)}
+PARTS = {
+    "prepare": lambda: timed_prepare(source_of("caltech101-subset")),
+    "arrival": lambda: arrival.one_node(source_of("mnist")),
+    "swarm": lambda: arrival.swarm(source_of("mnist")),
+    "memory": data_memory.measure,
+}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--kills", type=int, default=0)
-    parser.add_argument("--only", nargs="*", choices=PARTS, default=PARTS)
-    given = parser.parse_args()
-    mnist = Path(os.environ.get("GOSSIP_DATA", ""), "mnist")
-    found: dict[str, Any] = timed_prepare(parser) if "prepare" in given.only else {}
-    found |= arrival.arrival(mnist) if "arrival" in given.only else {}
-    found |= arrival.swarm(mnist) if "swarm" in given.only else {}
-    found |= arrival.memory() if "memory" in given.only else {}
+    only = Option(list(PARTS), choices=list(PARTS), nargs="*")
+    given = ArgumentParser(__doc__, only=only, kills=0, json=False).parse_args()
+    found = {key: value for part in given.only for key, value in PARTS[part]().items()}
     if given.kills:
-        found |= killed(Path(os.environ["GOSSIP_DATA"], "caltech101-subset"), given.kills)
-        found |= arrival.kills(mnist, given.kills)
-    print(json.dumps(found) if given.json else "\n".join(f"{name:24} {value}" for name, value in found.items()))
-
-
-def timed_prepare(parser: argparse.ArgumentParser) -> dict[str, Any]:
-    folder = Path(os.environ.get("GOSSIP_DATA", ""), "caltech101-subset")
-    if not folder.is_dir():
-        parser.error("GOSSIP_DATA names no folder with caltech101-subset in it")
-    tree = open_tree(folder)
-    pictures = [tree.read(name) for name in tree.pictures]
-    pairs = [(bare(pictures), ours(folder)) for _ in range(ROUNDS)]
-    return {
-        "pictures": len(pictures),
-        "bare_s": round(statistics.median(bare_s for bare_s, _ in pairs), 2),
-        "prepare_s": round(statistics.median(ours_s for _, ours_s in pairs), 2),
-        "prepare": round(statistics.median(bare_s / ours_s for bare_s, ours_s in pairs), 3),
-    }
+        found |= data_kills.preparing(source_of("caltech101-subset"), SIDE, given.kills)
+        found |= data_kills.downloading(source_of("mnist"), given.kills)
+    print(json.dumps(found) if given.json else line_of(found))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -1,20 +1,21 @@
 """How far do forecasts of a final accuracy miss? Measured on finished runs, whose evaluations are in their events.
 
-    python analysis/bench/forecast.py FOLDER [--json] [--make]
-
 FOLDER holds runs with several nodes each. --make first trains some small ones there, with different data, rates and
 models. For each point of progress, the script prints the factors of gossip/runs/forecast.py as these runs give them:
 the final error rate divided by the error rate at that point (smallest, median and largest). It also prints how many
 runs ended in the range that the shipped factors predict.
 """
 
-from __future__ import annotations
-
-import argparse
 import itertools
-import json
 import statistics
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+
+import _paths  # noqa: F401
+from grid import Row
+from script import Argument, ArgumentParser, main_of, report
+from workloads import experiment_of
 
 import gossip
 from gossip.runs import RunFolder
@@ -29,15 +30,9 @@ def make(folder: Path) -> None:
     for partition, rate, preset in itertools.product(partitions, (0.02, 0.05), ("mlp", "lenet")):
         name = f"{partition.partition('(')[0]}-{rate}-{preset}"
         if not (folder / name).exists():
-            changes = {
-                "data.recipe": "mnist", "data.partition": partition, "model.preset": preset, "data.shards": 3,
-                "train.learning_rate": rate, "train.samples": 1_000_000 if preset == "mlp" else 300_000, "name": name,
-            }  # fmt: skip
-            table: dict = {}
-            for key, value in changes.items():
-                section, _, word = key.rpartition(".")
-                (table.setdefault(section, {}) if section else table)[word] = value
-            gossip.train(table, nodes=3, folder=folder / name)
+            changes = {"name": name, "data.partition": partition, "data.shards": 3, "train.learning_rate": rate}
+            experiment = experiment_of(preset, changes, samples=1_000_000 if preset == "mlp" else 300_000)
+            gossip.train(experiment, nodes=3, folder=folder / name)
 
 
 def factors(run: Path, progress: float) -> list[float]:
@@ -55,36 +50,25 @@ def factors(run: Path, progress: float) -> list[float]:
     return [statistics.mean(1 - node.figures["accuracy"] for node in ended) / statistics.mean(then)]
 
 
+def rows_of(runs: list[Path]) -> Iterator[Row]:
+    for is_iid in (True, False):
+        own = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_iid]
+        for progress, *_ in FACTORS[is_iid][:-1]:
+            if near := [factor for run in own for factor in factors(run, progress)]:
+                low, _, high = factors_at(progress, is_iid)
+                found = [round(of(near), 2) for of in (min, statistics.median, max)]
+                share = round(sum(low <= factor <= high for factor in near) / len(near), 2)
+                yield {"is_alike": is_iid, "progress": progress, "factors": found, "in_range": share, "runs": len(near)}
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--json", action="store_true")
-    parser.add_argument("--make", action="store_true")
-    given = parser.parse_args()
+    given = ArgumentParser(__doc__, folder=Argument(type=Path), make=False, json=False).parse_args()
     if given.make:
         make(given.folder)
     runs = sorted(path.parent for path in given.folder.glob("*/events.jsonl"))
-    rows = []
-    for is_alike in (True, False):
-        own = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_alike]
-        for progress, *_ in FACTORS[is_alike][:-1]:
-            near = sorted(factor for run in own for factor in factors(run, progress))
-            if near:
-                low, _, high = factors_at(progress, is_alike)
-                rows.append(
-                    {
-                        "is_alike": is_alike,
-                        "progress": progress,
-                        "factors": [round(each, 2) for each in (near[0], statistics.median(near), near[-1])],
-                        "in_range": round(sum(low <= factor <= high for factor in near) / len(near), 2),
-                        "runs": len(near),
-                    }
-                )
-    if given.json:
-        print(json.dumps({"runs": len(runs), "rows": rows}))
-    else:
-        print(f"{len(runs)} runs", *rows, sep="\n")
+    print(len(runs), "runs", file=sys.stderr)
+    report(rows_of(runs), given.json, runs=len(runs))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

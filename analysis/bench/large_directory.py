@@ -1,21 +1,15 @@
-"""How fast does a directory with many entries answer? Signed files, the real server, a new connection each time.
+"""How fast does a directory with many entries answer? Signed files, the real server, a new connection each time."""
 
-python analysis/bench/large_directory.py [--entries 10000]
-"""
-
-from __future__ import annotations
-
-import argparse
-import contextlib
 import json
 import random
 import statistics
-import tempfile
 import time
 import urllib.request
 from pathlib import Path
 
-from lending import Person
+import _paths  # noqa: F401
+from live_swarm import Lab
+from script import ArgumentParser, main_of
 
 from gossip.apps.directory.client import trainings
 from gossip.apps.directory.entry import Entry, signed
@@ -54,14 +48,11 @@ def answer_ms(url: str) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--entries", type=int, default=10_000)
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        host = Person(stack, Path(folder, "host"))
-        fill(host.home / "public", options.entries, random.Random(1))
+    given = ArgumentParser(__doc__, entries=10_000).parse_args()
+    with Lab() as lab:
+        fill(lab.folder / "public", given.entries, random.Random(1))
         began = time.monotonic()
-        address = host.serve("127.0.0.1")
+        address = lab.serve()
         answer_ms(f"{address}openapi.json")
         print(f"serves after {time.monotonic() - began:.1f} s")
         took = [answer_ms(f"{address}default?memory=4GB&disk=10GB&hours=2") for _ in range(REQUESTS)]
@@ -72,4 +63,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -1,33 +1,27 @@
 """What gossip takes where it does not train: a state that is read, a queue that waits, and nodes that start.
 
-    python analysis/bench/overhead.py status [--megabytes 100]
-    python analysis/bench/overhead.py queue [--jobs 10000]
-    python analysis/bench/overhead.py nodes [--nodes 40]
-    python analysis/bench/overhead.py listing [--runs 1000]
-
-status: of a run that is over, with that many events, as four nodes write them: `gossip status` in a process of its own,
+status: of a run that is over, with --megabytes of events from four nodes: `gossip status` in a process of its own,
 the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
 second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
 their memory is the mean (Linux only).
-listing: the board's first list of that many finished runs.
+listing: the board's first list of --runs finished runs. --jobs and --nodes size the queue and the swarm.
 """
 
-from __future__ import annotations
-
-import argparse
 import json
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import gossip.apps.queue.scheduler
+import _paths  # noqa: F401
+from grid import Row, scratch
+from script import Argument, ArgumentParser, line_of, main_of
+
 from gossip.apps.board.run_state import OpenRuns
-from gossip.apps.queue.scheduler import POLL_EVERY_S, Scheduler
+from gossip.apps.queue.scheduler import POLL_EVERY_S, Capacity, Scheduler
 from gossip.apps.queue.store import Job, Store
 from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
@@ -40,9 +34,6 @@ from gossip.spec import from_table, load
 
 NODES = 4
 POLLS = 20
-Capacity = (
-    getattr(gossip.apps.queue.scheduler, "Capacity", None) or gossip.apps.queue.scheduler.Machine
-)  # its name in 8b88276
 
 
 def cpu_s(work: Callable[[], object]) -> float:
@@ -71,27 +62,42 @@ def long_run(folder: Path, size: int) -> RunFolder:
     return run
 
 
-def status(megabytes: float) -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as folder:
-        run = long_run(Path(folder), int(megabytes * 1e6))
-        words = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
-        return {
-            "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
-            "report_cpu_s": cpu_s(lambda: report_past(run)),
-            "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
-        }
+def status(folder: Path, megabytes: float) -> Row:
+    run = long_run(folder, int(megabytes * 1e6))
+    words = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
+    return {
+        "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
+        "report_cpu_s": cpu_s(lambda: report_past(run)),
+        "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
+    }
 
 
-def listing(runs: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as folder:
-        for number in range(runs):
-            long_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
-        rows: list[Any] = []
-        return {"listing_cpu_s": cpu_s(lambda: rows.extend(Listing(Path(folder)).rows())), "runs": len(rows)}
+def listing(folder: Path, runs: int) -> Row:
+    for number in range(runs):
+        long_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
+    rows: list[Any] = []
+    return {"listing_cpu_s": cpu_s(lambda: rows.extend(Listing(folder).rows())), "runs": len(rows)}
 
 
-def queue(jobs: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as folder, Store(Path(folder) / "queue.sqlite") as store:
+def nodes(folder: Path, count: int) -> Row:
+    (folder / "demo.toml").write_text(SPEC, encoding="utf-8")
+    launcher = Launcher(load(folder / "demo.toml"), nodes=count, run_dir=folder / "run")
+    launcher.prepare()
+    began = time.monotonic()
+    try:
+        launcher.start()
+        seconds = time.monotonic() - began
+        pids = [child.process.pid for child in launcher.children.values() if child.is_ready]
+        resident, own = (sum(column) / len(pids) for column in zip(*map(memory_mb, pids), strict=True))
+    finally:
+        for name in launcher.children:
+            launcher.kill(name)
+        launcher.end_all()
+    return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
+
+
+def queue(folder: Path, jobs: int) -> Row:
+    with Store(folder / "queue.sqlite") as store:
 
         def start(job: Job) -> int:
             store.begin(job.id, os.getpid(), mark_of(os.getpid()), "")
@@ -107,24 +113,6 @@ def queue(jobs: int) -> dict[str, float]:
         return {"idle_core_share": idle / POLL_EVERY_S, "changed_cpu_s": cpu_s(scheduler.poll)}
 
 
-def nodes(count: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / "demo.toml").write_text(SPEC, encoding="utf-8")
-        launcher = Launcher(load(Path(folder) / "demo.toml"), nodes=count, run_dir=Path(folder) / "run")
-        launcher.prepare()
-        began = time.monotonic()
-        try:
-            launcher.start()
-            seconds = time.monotonic() - began
-            pids = [child.process.pid for child in launcher.children.values() if child.is_ready]
-            resident, own = (sum(column) / len(pids) for column in zip(*map(memory_mb, pids), strict=True))
-        finally:
-            for name in launcher.children:
-                launcher.kill(name)
-            launcher.end_all()
-        return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
-
-
 def memory_mb(pid: int) -> tuple[float, float]:
     """Resident memory of a process, and the part that it shares with no other."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="utf-8").splitlines()[1:]
@@ -133,24 +121,20 @@ def memory_mb(pid: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("status", "queue", "nodes", "listing"))
-    parser.add_argument("--megabytes", type=float, default=100.0)
-    parser.add_argument("--jobs", type=int, default=10_000)
-    parser.add_argument("--nodes", type=int, default=40)
-    parser.add_argument("--runs", type=int, default=1_000)
-    parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
-    if options.what == "status":
-        found = status(options.megabytes)
-    elif options.what == "queue":
-        found = queue(options.jobs)
-    elif options.what == "listing":
-        found = listing(options.runs)
-    else:
-        found = nodes(options.nodes)
-    print(json.dumps(found) if options.json else "\n".join(f"{name:16} {value:.4g}" for name, value in found.items()))
+    what = Argument(choices=["status", "queue", "nodes", "listing"])
+    given = ArgumentParser(
+        __doc__, what=what, megabytes=100.0, jobs=10_000, nodes=40, runs=1_000, json=False
+    ).parse_args()
+    measure, size = {
+        "status": (status, given.megabytes),
+        "queue": (queue, given.jobs),
+        "nodes": (nodes, given.nodes),
+        "listing": (listing, given.runs),
+    }[given.what]
+    with scratch() as folder:
+        found = measure(folder, size)
+    print(json.dumps(found) if given.json else line_of(found))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -8,9 +8,6 @@ among the script's arguments begin in each commit's own files.
     python analysis/bench/pairs.py 8b88276 --rounds 3 --keys events_per_s --by nodes -- bench/simulator.py --nodes 300
 """
 
-from __future__ import annotations
-
-import argparse
 import json
 import os
 import statistics
@@ -19,6 +16,9 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+
+import _paths  # noqa: F401
+from script import Argument, ArgumentParser, Option, main_of
 
 HERE = Path(__file__).resolve().parents[2]
 
@@ -84,13 +84,15 @@ def _text(figure: float | None) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("commit")
-    parser.add_argument("script", nargs="+", help="after --: its path in analysis/, and its arguments")
-    parser.add_argument("--keys", nargs="+", required=True, help="of the figures in the script's JSON")
-    parser.add_argument("--by", nargs="+", default=[], help="keys that tell rows apart")
-    parser.add_argument("--rounds", type=int, default=3)
-    options = parser.parse_args()
+
+    options = ArgumentParser(
+        __doc__,
+        commit=Argument(),
+        script=Argument(text="after --: its path in analysis/, and its arguments", nargs="+"),
+        keys=Option(nargs="+", required=True),
+        by=[],
+        rounds=3,
+    ).parse_args()
     sides: list[tuple[Path, Figures]] = [(HERE, defaultdict(list)), (checkout_of(options.commit), defaultdict(list))]
     for checkout, _ in sides:
         python_in(checkout, "-m", "gossip", "warmup")
@@ -106,4 +108,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -1,8 +1,5 @@
 """How much does the suggested model learn from a few pictures, compared with a plain CNN?
 
-    python analysis/bench/pictures.py FOLDER [--sets 6x20 10x100] [--seeds 3] [--only alone non-iid]
-        [--change train.batch=32 ...]
-
 FOLDER has a subfolder of pictures for each class. For every seed, a set such as 6x20 takes six classes at random and 20
 pictures of each to train on, and holds out up to 50 others. `--change` tries another setting of the experiment.
 
@@ -14,32 +11,26 @@ pictures of each to train on, and holds out up to 50 others. `--change` tries an
 Swarms are simulated, so a busy machine makes this slower, but not worse.
 """
 
-from __future__ import annotations
-
-import argparse
-import os
 import random
 import shutil
-import statistics
-import tempfile
 import tomllib
+from argparse import Namespace
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import _paths  # noqa: F401
+from grid import Row, grid, scratch
+from script import Argument, ArgumentParser, Option, main_of, report
 
 import gossip
 
 NODES, HELD_OUT = 4, 50
 MODELS = ("plain", "alone", "dealt", "unlike")
+CONVOLUTIONS = [text for width in (16, 32, 64) for text in (f"conv {width} 3x3 same", "relu", "maxpool 2")]
 PLAIN = {
-    "model.layers": [
-        *("conv 16 3x3 same", "relu", "maxpool 2", "conv 32 3x3 same", "relu", "maxpool 2"),
-        *("conv 64 3x3 same", "relu", "maxpool 2", "dense 128", "relu", "dense classes"),
-    ],
-    "train.optimizer": "adamw",
-    "train.learning_rate": 0.001,
-    "train.batch": 32,
-    "train.weight_decay": 0.0,
-    "train.augment": [],
+    "model.layers": [*CONVOLUTIONS, "dense 128", "relu", "dense classes"],
+    "train": {"optimizer": "adamw", "learning_rate": 0.001, "batch": 32, "weight_decay": 0.0, "augment": []},
 }
 
 
@@ -57,15 +48,16 @@ def draw(pictures: Path, classes: int, each: int, seed: int, drawn: Path) -> Non
                 shutil.copyfile(file, drawn / part / folder.name / file.name)
 
 
-def accuracy(model: str, drawn: Path, classes: int, changes: dict[str, Any], run: Path) -> float:
-    if model == "plain":
-        changes = PLAIN | {"seed": changes["seed"]}
+def play(given: Namespace, pictures: str, model: str, seed: int) -> Row:
+    classes, each = map(int, pictures.split("x"))
+    changes = {"seed": seed, **(PLAIN if model == "plain" else dict(given.change))}
     if model in ("non-iid", "unlike"):
-        changes = changes | {"data.partition": f"classes({-(-classes // NODES)})"}
+        changes["data.partition"] = f"classes({-(-classes // NODES)})"
     nodes = 1 if model in ("plain", "alone") else NODES
-    found = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=run, backbone="none").accuracy
-    assert found is not None
-    return found
+    with scratch(as_cache=True) as folder:
+        draw(given.folder, classes, each, seed, drawn := folder / "drawn")
+        run = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=folder / "run", backbone="none")
+    return {"accuracy": run.accuracy}
 
 
 def change(text: str) -> tuple[str, Any]:
@@ -78,27 +70,16 @@ def change(text: str) -> tuple[str, Any]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--sets", nargs="+", default=["6x20", "10x100"], metavar="CLASSESxPICTURES")
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--only", nargs="+", choices=(*MODELS, "iid", "non-iid"), default=MODELS)
-    parser.add_argument("--change", nargs="+", type=change, default=[], metavar="KEY=VALUE")
-    given = parser.parse_args()
-    print("set     " + "".join(f"{model:>8}" for model in given.only))
-    for name in given.sets:
-        classes, each = map(int, name.split("x"))
-        scores: dict[str, list[float]] = {model: [] for model in given.only}
-        for seed in range(1, given.seeds + 1):
-            with tempfile.TemporaryDirectory() as folder:
-                os.environ["GOSSIP_CACHE"] = folder
-                drawn = Path(folder, "drawn")
-                draw(given.folder, classes, each, seed, drawn)
-                for model in given.only:
-                    changes = {"seed": seed, **dict(given.change)}
-                    scores[model].append(accuracy(model, drawn, classes, changes, Path(folder, model)))
-        print(f"{name:8}" + "".join(f"{statistics.fmean(found):8.1%}" for found in scores.values()), flush=True)
+    given = ArgumentParser(
+        __doc__,
+        folder=Argument(type=Path),
+        sets=["6x20", "10x100"],
+        seeds=3,
+        only=Option(MODELS, choices=[*MODELS, "iid", "non-iid"]),
+        change=Option([], "KEY=VALUE", type=change),
+    ).parse_args()
+    report(grid(partial(play, given), range(1, given.seeds + 1), pictures=given.sets, model=given.only))
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -1,13 +1,8 @@
 """In which kernels does a training step spend its time? Samples a node's steps with Linux's `perf`, on one thread.
 
 `perf` cannot name code that was compiled in memory, so the process that trains writes a map of its kernels for it.
-
-    python analysis/bench/step_profile.py [--models cifar resnet20] [--batch 32] [--seconds 5] [--lines 8]
 """
 
-from __future__ import annotations
-
-import argparse
 import os
 import re
 import shutil
@@ -18,29 +13,12 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import numpy as np
+import _paths  # noqa: F401
 from numba.core.registry import cpu_target
+from script import ArgumentParser, main_of
+from workloads import random_trainer
 
-from gossip.data.store import Dataset
-from gossip.kernels.denormals import flush_denormals
-from gossip.models.layers import preset_layers, resolve_layers
-from gossip.models.model import build_model
-from gossip.spec.sections import TrainSpec
-from gossip.training.trainer import Trainer
-
-GREY = ("mlp", "mlp2", "lenet", "autograd-convnet")  # presets for 28 x 28 x 1; the others take 32 x 32 x 3
-SAMPLES, CLASSES = 2048, 10
 KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after so many bytes
-
-
-def trainer_of(preset: str, batch: int) -> Trainer:
-    """A node's trainer, on random images."""
-    shape, rng = (28, 28, 1) if preset in GREY else (32, 32, 3), np.random.default_rng(1)
-    layers = resolve_layers(list(preset_layers(preset)), shape, CLASSES)
-    model = build_model(layers, [0.5] * shape[2], [0.25] * shape[2], batch=batch)
-    images, labels = rng.integers(0, 256, (SAMPLES, *shape), np.uint8), rng.integers(0, CLASSES, SAMPLES, np.uint8)
-    spec = TrainSpec(batch=batch, learning_rate=1e-3, weight_decay=1e-4, warmup=0.0)
-    return Trainer(spec, 1, model, Dataset(images, labels, images[:1], labels[:1]), np.arange(SAMPLES), order_seed=1)
 
 
 def name_of(symbol: str) -> str:
@@ -64,7 +42,7 @@ def map_of_kernels() -> str:
 
 def profile(preset: str, batch: int, seconds: float) -> Counter[str]:
     """Per cent of a step's time, by kernel; what is no kernel counts by its library."""
-    trainer = trainer_of(preset, batch)
+    trainer = random_trainer(preset, batch)
     for _ in range(5):
         trainer.step()
     kernels = Path(f"/tmp/perf-{os.getpid()}.map")  # where perf looks for it
@@ -92,19 +70,14 @@ def profile(preset: str, batch: int, seconds: float) -> Counter[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--models", nargs="+", default=["mlp2", "cifar10-quick", "cifar", "resnet20"], help="presets")
-    parser.add_argument("--batch", type=int, default=32)
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each model")
-    parser.add_argument("--lines", type=int, default=8)
-    options = parser.parse_args()
+    models = ["mlp2", "cifar10-quick", "cifar", "resnet20"]
+    options = ArgumentParser(__doc__, models=models, batch=32, seconds=5.0, lines=8).parse_args()
     if not shutil.which("perf"):
         sys.exit("this needs perf, which is not installed: on Debian, apt install linux-perf")
-    flush_denormals()
     for preset in options.models:
         top = profile(preset, options.batch, options.seconds).most_common(options.lines)
         print(f"{preset}: " + ", ".join(f"{name} {share:.0f} %" for name, share in top), flush=True)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

@@ -9,17 +9,14 @@ the others without being told anything. Logistic regression and a random forest 
 column per word, and the mean or the most frequent word where a cell is empty.
 """
 
-from __future__ import annotations
-
-import argparse
 import contextlib
 import io
-import os
-import tempfile
-from pathlib import Path
 from typing import Any
 
+import _paths  # noqa: F401
 import numpy as np
+from grid import Row, grid, scratch
+from script import ArgumentParser, Option, line_of, main_of
 
 import gossip
 
@@ -64,64 +61,36 @@ def tables() -> dict[str, Any]:
     return {name: table[table["label"].notna()].reset_index(drop=True) for name, table in found.items()}
 
 
-def usual(table: Any, trained_on: np.ndarray, held_out: np.ndarray) -> list[float]:
-    """Accuracies of logistic regression and of a random forest."""
-    from sklearn.compose import make_column_selector, make_column_transformer
-    from sklearn.ensemble import RandomForestClassifier
-    from sklearn.impute import SimpleImputer
-    from sklearn.linear_model import LogisticRegression
-    from sklearn.pipeline import make_pipeline
-    from sklearn.preprocessing import OneHotEncoder, StandardScaler
+def accuracies(table: Any, seed: int) -> Row:
+    from sklearn import compose, ensemble, impute, linear_model, model_selection, pipeline, preprocessing
 
-    x, y = table.drop(columns="label"), table["label"]
-    found = []
-    for model in (LogisticRegression(max_iter=2_000), RandomForestClassifier(random_state=0)):
-        numbers = make_pipeline(SimpleImputer(), StandardScaler())
-        words = make_pipeline(SimpleImputer(strategy="most_frequent"), OneHotEncoder(handle_unknown="ignore"))
-        columns = make_column_transformer(
-            (numbers, make_column_selector(dtype_include=np.number)),
-            (words, make_column_selector(dtype_exclude=np.number)),
-        )
-        fitted = make_pipeline(columns, model).fit(x.iloc[trained_on], y[trained_on])
-        found.append(float(fitted.score(x.iloc[held_out], y[held_out])))
-    return found
-
-
-def ours(table: Any, held_out: np.ndarray, folder: Path) -> float:
-    part = np.full(len(table), "train", object)
-    part[held_out] = "test"
-    table.assign(split=part).to_csv(folder / "table.csv", index=False)
-    return gossip.train(folder / "table.csv", nodes=1, folder=folder / "run").accuracy
+    train, test = model_selection.train_test_split(table, test_size=HELD_OUT, stratify=table.label, random_state=seed)
+    numbers = impute.SimpleImputer(), preprocessing.StandardScaler()
+    words = impute.SimpleImputer(strategy="most_frequent"), preprocessing.OneHotEncoder(handle_unknown="ignore")
+    columns = compose.make_column_transformer(
+        (pipeline.make_pipeline(*numbers), compose.make_column_selector(dtype_include=np.number)),
+        (pipeline.make_pipeline(*words), compose.make_column_selector(dtype_exclude=np.number)),
+    )
+    x, x_test = columns.fit_transform(train.drop(columns="label")), columns.transform(test.drop(columns="label"))
+    models = linear_model.LogisticRegression(max_iter=2_000), ensemble.RandomForestClassifier(random_state=0)
+    logistic, forest = (model.fit(x, train.label).score(x_test, test.label) for model in models)
+    with scratch(as_cache=True) as folder:
+        split = np.where(table.index.isin(test.index), "test", "train")
+        table.assign(split=split).to_csv(folder / "table.csv", index=False)
+        run = gossip.train(folder / "table.csv", nodes=1, folder=folder / "run")
+    return {"logistic": logistic, "forest": forest, "gossip": run.accuracy}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--only", nargs="*", default=[])
-    wanted = parser.parse_args()
-    from sklearn.model_selection import train_test_split
-
-    distances = []
-    print(f"{'table':10} {'rows':>5}  logistic  forest  gossip  beside the better")
-    for name, table in tables().items():
-        if wanted.only and name not in wanted.only:
-            continue
-        scores = []
-        for seed in range(wanted.seeds):
-            trained_on, held_out = train_test_split(
-                np.arange(len(table)), test_size=HELD_OUT, stratify=table["label"], random_state=seed
-            )
-            with tempfile.TemporaryDirectory() as folder:
-                os.environ["GOSSIP_CACHE"] = folder
-                scores.append([*usual(table, trained_on, held_out), ours(table, held_out, Path(folder))])
-        logistic, forest, own = np.mean(scores, axis=0)
-        distances.append(own - max(logistic, forest))
-        print(
-            f"{name:10} {len(table):5}  {logistic:8.1%}  {forest:6.1%}  {own:6.1%}  {100 * distances[-1]:+.1f}",
-            flush=True,
-        )
-    print(f"on the mean {100 * np.mean(distances):+.1f} points")
+    parser = ArgumentParser(__doc__, seeds=5, only=Option([], "names of tables", nargs="*"))
+    given, found, points = parser.parse_args(), tables(), []
+    if unknown := set(given.only) - set(found):
+        parser.error(f"no table {min(unknown)}; expected {', '.join(found)}")
+    for row in grid(lambda table, seed: accuracies(found[table], seed), range(given.seeds), table=given.only or found):
+        points.append(100 * (row["gossip"] - max(row["logistic"], row["forest"])))
+        print(line_of(row | {"points from the better": points[-1]}), flush=True)
+    print(f"on average {np.mean(points):+.1f} points")
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

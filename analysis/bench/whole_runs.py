@@ -4,27 +4,28 @@ Each function plays one run in a folder and returns it. Simulated ones take some
 real processes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from PIL import Image, ImageDraw
+from workloads import experiment_of
 
 import gossip
 from gossip.data.store import Dataset
-from gossip.observe import read_events
 from gossip.sim.workloads import Training
 from gossip.training.trainer import Trainer
 
-CHECKOUT = Path(__file__).parents[2]
+GOSSIP, DIGITS = (sys.executable, "-m", "gossip"), Path(__file__).resolve().parents[2] / "examples" / "digits.py"
 STEP_S = 0.02  # so that a run takes longer than nodes need to meet
 PARTITIONS = (
     (4, "iid", "lan"), (2, "classes(5)", "lan"), (10, "classes(1)", "lan"), (5, "classes(2)", "home"),
@@ -36,77 +37,45 @@ SHIPPED = {
 }  # fmt: skip
 FAULTY = "n2"  # the node with the fault, of four
 
-Play = Callable[[Path], Path]
+
+def swarm(nodes: int, partition: str, folder: Path, changes: dict[str, Any] | None = None, **more: Any) -> Path:
+    """more: keywords of `gossip.simulate`."""
+    changes = {"name": "swarm", "data.partition": partition, "data.shards": nodes, **(changes or {})}
+    experiment = experiment_of("mlp", changes, samples=200_000, learning_rate=0.05)
+    return gossip.simulate(experiment, nodes=nodes, folder=folder, **{"step_s": STEP_S} | more).folder
 
 
-def findings(run: Path) -> list[tuple[str, str]]:
-    """(node, kind) of each."""
-    return [(event["node"], event["kind"]) for event in read_events(run / "events.jsonl", names=("finding",))]
-
-
-def table(partition: str, nodes: int, samples: int = 200_000) -> dict[str, Any]:
-    return {
-        "name": "swarm",
-        "data": {"recipe": "mnist", "partition": partition, "shards": nodes},
-        "model": {"preset": "mlp"},
-        "train": {"samples": samples, "learning_rate": 0.05},
-    }
-
-
-def swarm(nodes: int, partition: str, preset: str, **figures: Any) -> Play:
-    def play(folder: Path) -> Path:
-        run = folder / "swarm"
-        figures.setdefault("step_s", STEP_S)
-        gossip.simulate(table(partition, nodes), nodes=nodes, preset=preset, folder=run, **figures)
-        return run
-
-    return play
-
-
-def shipped(name: str, samples: int) -> Play:
-    def play(folder: Path) -> Path:
-        gossip.simulate(name, {"train.samples": samples}, nodes=4, step_s=STEP_S, folder=folder / name)
-        return folder / name
-
-    return play
+def shipped(name: str, folder: Path) -> Path:
+    return gossip.simulate(name, {"train.samples": SHIPPED[name]}, nodes=4, step_s=STEP_S, folder=folder).folder
 
 
 def fine_tuning(folder: Path) -> Path:
     """From a model that reads digits already."""
-    first, changes = folder / "first", table("iid", 4)
-    gossip.simulate(changes, nodes=4, step_s=STEP_S, folder=first)
-    changes["model"]["init"] = str(first / "model.safetensors")
-    changes["train"] |= {"learning_rate": 0.01}
-    gossip.simulate(changes, nodes=4, step_s=STEP_S, folder=folder / "second")
-    return folder / "second"
+    model = swarm(4, "iid", folder / "first") / "model.safetensors"
+    return swarm(4, "iid", folder / "second", {"model.init": str(model), "train.learning_rate": 0.01})
 
 
-def command(*words: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "gossip", *map(str, words)], check=True, capture_output=True, timeout=900)
+def command(folder: Path, *words: str | Path) -> None:
+    variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue")}
+    subprocess.run([*GOSSIP, *words], cwd=folder, env=variables, check=True, capture_output=True, timeout=900)
 
 
 def demo(folder: Path) -> Path:
-    command("demo", "--run-dir", folder / "demo")
+    command(folder, "demo", "--run-dir", "demo")
     return folder / "demo"
 
 
 def restarted(folder: Path) -> Path:
-    """Stopped after a third of its run, and started again from its folder."""
-    run, spec = folder / "alone", folder / "alone.toml"
-    spec.write_text(
-        'name = "alone"\n[data]\nrecipe = "glyphs"\n[model]\npreset = "lenet"\n'
-        "[train]\nsamples = 300_000\nlearning_rate = 0.03\n"
-    )
-    words = [sys.executable, "-m", "gossip", "node", "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)]
-    with subprocess.Popen([*words, str(spec)], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        for line in process.stdout:
-            if "accuracy" in line:
-                process.terminate()
-                break
+    """Stopped at its first report of an accuracy, and started again from its folder."""
+    experiment = experiment_of("lenet", {"data.recipe": "glyphs"}, samples=300_000, learning_rate=0.03)
+    (folder / "alone.toml").write_text(experiment.to_toml("glyphs"), encoding="utf-8")
+    words = ["node", "--listen", "tcp://127.0.0.1:0", "--run-dir", "alone"]
+    with subprocess.Popen([*GOSSIP, *words, "alone.toml"], cwd=folder, stdout=subprocess.PIPE, text=True) as process:
+        if any("accuracy" in line for line in process.stdout):
+            process.terminate()
         process.communicate()
-    subprocess.run(words, check=True, capture_output=True, timeout=600)
-    return run
+    command(folder, *words)
+    return folder / "alone"
 
 
 def own_pictures(folder: Path) -> Path:
@@ -123,8 +92,7 @@ def own_pictures(folder: Path) -> Path:
             else:
                 (pen.ellipse if kind == "ring" else pen.rectangle)(corners, outline="navy", width=4)
             image.save(folder / "drawings" / kind / f"{number}.png")
-    gossip.train(folder / "drawings", nodes=2, folder=folder / "pictures")
-    return folder / "pictures"
+    return gossip.train(folder / "drawings", nodes=2, folder=folder / "pictures").folder
 
 
 def own_table(folder: Path) -> Path:
@@ -136,66 +104,49 @@ def own_table(folder: Path) -> Path:
         values = draw.gauss(120 + 20 * sick, 15), draw.randint(20, 80), draw.gauss(75, 12), draw.gauss(70 + 8 * sick, 9)
         rows.append(",".join(f"{value:.0f}" for value in values) + (",sick" if sick else ",healthy"))
     (folder / "patients.csv").write_text("\n".join(rows) + "\n")
-    gossip.train(folder / "patients.csv", nodes=2, folder=folder / "table")
-    return folder / "table"
+    return gossip.train(folder / "patients.csv", nodes=2, folder=folder / "table").folder
 
 
 def pytorch_loop(folder: Path) -> Path:
     """A user's own loop as a job of the queue, which reads what it prints."""
-    variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue")}
-    words = [sys.executable, str(CHECKOUT / "examples" / "digits.py"), "--steps", "1500"]
-    for queued in (["add", "--name", "loop", "--", *words], ["run"]):
-        subprocess.run(
-            [sys.executable, "-m", "gossip", "queue", *queued], cwd=folder, env=variables, check=True, timeout=900
-        )
+    command(folder, "queue", "add", "--name", "loop", "--", sys.executable, DIGITS, "--steps", "1500")
+    command(folder, "queue", "run")
     return folder / "runs" / "loop"
 
 
+def with_faulty_node(change: Callable[[Dataset], Dataset], folder: Path) -> Path:
+    """Four nodes with IID data, one of which trains on changed samples."""
+    usual = Training._trainer
+
+    def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
+        return usual(self, shard, order_seed, change(dataset) if f"n{len(self._trainers)}" == FAULTY else dataset)
+
+    with patch.object(Training, "_trainer", trainer):
+        return swarm(4, "iid", folder)
+
+
+def shuffled_labels(data: Dataset) -> Dataset:
+    return replace(data, train_labels=np.random.default_rng(1).permutation(data.train_labels))
+
+
+def noise(data: Dataset) -> Dataset:
+    return replace(data, train_images=np.random.default_rng(1).integers(0, 255, data.train_images.shape, np.uint8))
+
+
+FAULTY_NODES = {
+    "one node's labels shuffled": partial(with_faulty_node, shuffled_labels),
+    "one node's samples are noise": partial(with_faulty_node, noise),
+}
 IN_OTHER_PROCESSES = (demo, restarted, own_pictures, own_table, pytorch_loop)
-HEALTHY: dict[str, Play] = {
-    **{f"{nodes} nodes, {part}, {preset}": swarm(nodes, part, preset) for nodes, part, preset in PARTITIONS},
-    "nodes come, go and return": swarm(8, "classes(3)", "lan", churn_per_min=1, step_s=0.05),
-    "nodes tenfold apart in speed": swarm(6, "dirichlet(0.3)", "lan", speed_spread=10),
-    **{f"shipped {name}": shipped(name, samples) for name, samples in SHIPPED.items()},
+HEALTHY = {
+    **{f"{n} nodes, {part}, {preset}": partial(swarm, n, part, preset=preset) for n, part, preset in PARTITIONS},
+    "nodes come, go and return": partial(swarm, 8, "classes(3)", churn_per_min=1, step_s=0.05),
+    "nodes tenfold apart in speed": partial(swarm, 6, "dirichlet(0.3)", speed_spread=10),
+    **{f"shipped {name}": partial(shipped, name) for name in SHIPPED},
     "fine-tuning": fine_tuning,
     "gossip demo": demo,
     "a node stopped and started again": restarted,
     "own pictures": own_pictures,
     "own table": own_table,
     **({"a PyTorch loop": pytorch_loop} if find_spec("torch") else {}),
-}
-
-
-def with_faulty_node(change: Callable[[Dataset], Dataset]) -> Play:
-    """Four nodes with the same kinds of data, one of which trains on changed samples."""
-
-    def play(folder: Path) -> Path:
-        made = Training._trainer
-
-        def changed(self: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
-            is_faulty = len(self._trainers) == int(FAULTY[1:])
-            return made(self, shard, order_seed, change(dataset) if is_faulty else dataset)
-
-        Training._trainer = changed  # type: ignore[method-assign]
-        try:
-            return swarm(4, "iid", "lan")(folder)
-        finally:
-            Training._trainer = made  # type: ignore[method-assign]
-
-    return play
-
-
-def shuffled_labels(data: Dataset) -> Dataset:
-    labels = np.random.default_rng(1).permutation(data.train_labels)
-    return Dataset(data.train_images, labels, data.test_images, data.test_labels)
-
-
-def noise(data: Dataset) -> Dataset:
-    images = np.random.default_rng(1).integers(0, 255, data.train_images.shape, np.uint8)
-    return Dataset(images, data.train_labels, data.test_images, data.test_labels)
-
-
-FAULTY_NODES = {
-    "one node's labels shuffled": with_faulty_node(shuffled_labels),
-    "one node's samples are noise": with_faulty_node(noise),
 }

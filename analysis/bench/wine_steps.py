@@ -3,14 +3,14 @@
 Needs what tests/platforms/wine.py needs.
 """
 
-from __future__ import annotations
-
-import argparse
 import contextlib
 import statistics
 import subprocess
 import sys
 from pathlib import Path
+
+import _paths  # noqa: F401
+from script import ArgumentParser, main_of
 
 from gossip.platforms.processes import spawn
 
@@ -38,9 +38,8 @@ def step_s(worker: subprocess.Popen[bytes]) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=41)
-    rounds = parser.parse_args().rounds
+
+    rounds = ArgumentParser(__doc__, rounds=41).parse_args().rounds
     for preset in ("mlp", "lenet"):
         with contextlib.ExitStack() as stack:
             commands = ([sys.executable, *through, "-c", WORKER, preset] for through in ((), (WINE,)))
@@ -53,4 +52,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

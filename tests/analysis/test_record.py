@@ -68,10 +68,11 @@ def run(tmp_path: Path) -> Path:
 
 
 def test_the_notes_are_the_story() -> None:
-    """Nodes that join together share a note. Leaving at the end of the run is none."""
+    """Starting with the run and leaving at its end get no note."""
     last = record.film(STORY, 10)[-1]
     assert last.notes == [
-        "n2 and n<3> join: they hold a ticket, nothing else",
+        "n2 joins: it holds a ticket, nothing else",
+        "n<3> joins: it holds a ticket, nothing else",
         "n0, the very first node, is killed (SIGKILL)",
         "n1 says goodbye",
     ]
@@ -81,15 +82,14 @@ def test_a_film_begins_with_training_and_ends_with_the_run() -> None:
     """The time in which processes start is left out."""
     first, *_, last = record.film(STORY, 10)
     assert (first.progress, last.progress) == (0.0, 1.0)
-    assert first.caption.endswith(" 0 s") and last.caption.endswith(" 8 s")
-    assert [state for state, _ in last.rows] == ["killed", "training", "training", "started"]
+    assert (first.seconds, last.seconds) == (0, 8)
+    assert [state for _, state, _ in last.rows] == ["killed", "training", "training", "started"]
 
 
 def test_a_node_that_is_gone_has_no_rates() -> None:
     """The killed first node keeps its last step and accuracy, but shows no speed."""
-    (_, shown), *_ = record.film(STORY, 10)[-1].rows
-    by_head = {column.head: text for column, text in zip(record.COLUMNS, shown, strict=True)}
-    assert (by_head["step"], by_head["accuracy"], by_head["samples/s"], by_head["peers"]) == ("100", "70.0%", "", "")
+    (*_, figures), *_ = record.film(STORY, 10)[-1].rows
+    assert figures.split() == ["100", "0.500", "70.0%", "7"]
 
 
 def test_the_picture_plays_by_itself(run: Path) -> None:
@@ -111,7 +111,7 @@ def test_the_last_frame_says_what_it_was_for(run: Path) -> None:
     alone, together, cost = record.last_words(RESULT)
     assert alone.startswith("alone    a node reaches at most 30.0%")
     assert together.startswith("together every survivor reaches at least 99.1%")
-    assert cost == "in       9.0 s of training, 2.00 MB sent in all"
+    assert cost == "9.0 s of training, 2.00 MB sent in all"
 
 
 def test_an_empty_run_is_an_error_for_a_person(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ import lab
 import pytest
 import speedup
 import traffic
+from script import main_of
 from speedup import Point
 from time_to_accuracy import End, interpolated
 
@@ -187,7 +188,7 @@ def test_only_what_differs_is_shown(run: lab.Run) -> None:
         ["train.batch", "32", "16"],
         ["nodes", "3", "2"],
     ]
-    assert worst.startswith("worst node")
+    assert worst.startswith("accuracy_min")
 
 
 def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: lab.Run) -> None:
@@ -260,7 +261,7 @@ def test_without_matplotlib_one_sentence_says_what_to_install(run: lab.Run, monk
     for name in ("matplotlib", "matplotlib.figure"):
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(SystemExit) as raised:
-        lab.main_of(lambda: convergence.figure([run]))
+        main_of(lambda: convergence.draw([run], Path("never.svg")))
     expected = "pictures need matplotlib, which is not installed: pip install 'gossip-sgd[analysis]'"
     assert raised.value.code == expected
 

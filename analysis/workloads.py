@@ -1,0 +1,72 @@
+"""Experiments and trainers for scripts that step the package's trainer themselves, without nodes or a network."""
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import numpy as np
+from msgspec.structs import replace
+
+from gossip.data.recipes import find_recipe
+from gossip.data.store import Dataset, load_dataset
+from gossip.kernels.denormals import flush_denormals
+from gossip.spec import Experiment, from_table
+from gossip.training.building import all_of_the_sample, lone_trainer, model_of
+from gossip.training.trainer import Trainer
+
+MNIST_STD = 0.30811  # measured; the recipe has 1
+RANDOM_SAMPLES = 1_024
+TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # as suggested for tables
+
+
+def experiment_of(
+    model: str | Sequence[str] = "mlp", changes: Mapping[str, Any] | None = None, seed: int = 1, **train: Any
+) -> Experiment:
+    """A preset or a list of layers, on MNIST unless the preset is for CIFAR-10.
+
+    changes: other values, by dotted key. train: the keys of [train].
+    """
+    is_preset = isinstance(model, str)
+    recipe = "cifar10-jpg" if is_preset and model.startswith(("cifar", "resnet")) else "mnist"
+    network = {"preset": model} if is_preset else {"layers": list(model)}
+    return from_table({"seed": seed, "data": {"recipe": recipe}, "model": network, "train": train}, changes)
+
+
+def standardised(mnist: Experiment) -> Experiment:
+    """The same experiment with inputs of variance 1."""
+    return replace(mnist, recipe=replace(mnist.recipe, std=(MNIST_STD,)))
+
+
+@cache
+def dataset_of(recipe: str) -> Dataset:
+    """A data set that gossip has a recipe for. All callers share its arrays."""
+    return load_dataset(find_recipe(recipe))
+
+
+def trainer_of(experiment: Experiment, dataset: Dataset | None = None) -> Trainer:
+    """One trainer with all shards. Denormals are flushed on this thread from now on, as on a node's."""
+    flush_denormals()
+    dataset = dataset or dataset_of(experiment.data.recipe)
+    return lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
+
+
+def shard_trainer(experiment: Experiment, dataset: Dataset, shard: int, order_seed: int) -> Trainer:
+    indices = experiment.indices_of(shard, dataset.train_labels)
+    return Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, indices, order_seed=order_seed)
+
+
+def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> Trainer:
+    """A trainer on random images, for timing. It needs no data files."""
+    changes = {"model.freeze": list(freeze)}
+    experiment = experiment_of(preset, changes, batch=batch, learning_rate=1e-3, weight_decay=1e-4, warmup=0.0)
+    rng = np.random.default_rng(1)
+    images = rng.integers(0, 256, (RANDOM_SAMPLES, *experiment.recipe.shape), np.uint8)
+    labels = rng.integers(0, 10, RANDOM_SAMPLES, np.uint8)
+    return trainer_of(experiment, Dataset(images, labels, images[:1], labels[:1]))
+
+
+def train_alone(trainer: Trainer, samples: int) -> None:
+    """Go through the whole learning-rate schedule in so many samples."""
+    while trainer.samples < samples:
+        trainer.progress = trainer.samples / samples
+        trainer.step()

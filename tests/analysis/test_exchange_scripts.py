@@ -1,0 +1,74 @@
+"""The scripts that try other exchanges, partners and donors, on a few small nodes."""
+
+import donor_comparison
+import ideas
+import numpy as np
+import pytest
+import regions
+from grid import grid
+from workloads import dataset_of, experiment_of, shard_trainer
+
+from gossip.sim.swarm import SimSwarm
+
+SMALL = experiment_of(
+    ["dense 32", "relu", "dense classes"],
+    {"data.recipe": "glyphs", "data.shards": 2},
+    learning_rate=0.05,
+    samples=20_000,
+    warmup=0.0,
+)
+
+
+def test_a_grid_has_a_row_for_each_setting_with_the_mean_of_its_seeds() -> None:
+    rows = grid(lambda a, b, seed: {"sum": a + b + seed}, [1, 3], a=[10, 20], b=[100])
+    assert list(rows) == [{"a": 10, "b": 100, "sum": 112}, {"a": 20, "b": 100, "sum": 122}]
+
+
+def test_a_newcomer_compares_donors_again_and_again() -> None:
+    """A liar of an earlier join must leave nothing in the newcomer that gets honest donors refused later."""
+    held_out, _, *lies = donor_comparison.rows_of(donor_comparison.Swarm(SMALL, seed=1), joins=3)
+    assert held_out["refused"] == 0
+    assert lies[0] == {"lie": "x 1000", "caught": 1}
+
+
+@pytest.mark.parametrize("name", ideas.IDEAS)
+def test_an_idea_moves_two_nodes_towards_each_other(name: str) -> None:
+    """Both move by the same amount, so their sum does not change. The idea returns the bytes it would send."""
+    i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
+    for node in nodes * 8:
+        node.trainer.step()
+    total, apart = i.x + j.x, np.linalg.norm(i.x - j.x)
+    assert 0 < ideas.IDEAS[name](i, j, 0.5) < 20 * i.x.size
+    assert np.abs(i.x + j.x - total).max() < 1e-5
+    assert np.linalg.norm(i.x - j.x) < 0.9 * apart
+
+
+@pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])
+def test_other_regions_are_chosen_as_seldom_as_asked(near: int, far: int) -> None:
+    """A quarter as often as by chance, however many nodes lie where. Who is alone in its region has no choice."""
+    weight = regions.far_weight(0.25, near, far)
+    assert far * weight / (near + far * weight) == pytest.approx(0.25 * far / (near + far))
+    assert regions.far_weight(0.25, 0, far) == 1.0
+
+
+def exchanges_between_regions(rule: str) -> float:
+    """Their share in a swarm of eight that lie in two regions."""
+    swarm = SimSwarm(1)
+    swarm.is_checked = False
+    region_of = {swarm.key_of(f"n{number}"): number % 2 for number in range(8)}
+    names = {key.hex()[:8]: region for key, region in region_of.items()}
+    with regions.rule(rule, region_of, 0.25):
+        for number in range(8):
+            swarm.add(f"n{number}")
+    swarm.acquaint()
+    swarm.run(6.0)
+    partners = [
+        names[fields["peer"]] != region_of[node.key] for node in swarm.alive() for fields in node.said("exchange_mixed")
+    ]
+    return sum(partners) / len(partners)
+
+
+def test_a_rule_for_partners_changes_who_exchanges_with_whom() -> None:
+    """Of seven partners four lie in the other region; "near" chooses them a quarter as often."""
+    assert exchanges_between_regions("any") == pytest.approx(4 / 7, abs=0.06)
+    assert exchanges_between_regions("near") == pytest.approx(1 / 7, abs=0.06)
