@@ -1,8 +1,7 @@
 """Draws the data set `glyphs`: digits from Pillow's built-in font, for a first run without a download.
 
 Every image shows one digit: stretched, slanted, turned and bent, with parts of other digits, strokes and dots at its
-border, and with noise. A small convnet learns them easily, a linear model cannot (datasets/README.md has the measured
-accuracies). The images depend on the recipe, on GENERATOR and on Pillow's font rasteriser. The labels are the same on
+border, and with noise. A small convnet learns them easily, a linear model cannot. The images depend on the recipe, on GENERATOR and on Pillow's font rasteriser. The labels are the same on
 every machine.
 """
 

@@ -108,7 +108,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     shape: tuple[Side, Width, Channels]
     classes: Annotated[tuple[ClassName, ...], Meta(min_length=2, max_length=65_536)]  # a label is one uint16
     # Per channel, for pixels scaled to 0..1. The recipes of grey digits have std = 1: divided by their measured
-    # deviation, pixels are too large for the presets at learning rates from 0.05 on (figures: datasets/README.md).
+    # deviation, pixels are too large for the presets at learning rates from 0.05 on (datasets/README.md).
     mean: Annotated[tuple[Share, ...], Meta(min_length=1, max_length=4)]
     std: Annotated[tuple[Annotated[float, Meta(gt=0, le=1)], ...], Meta(min_length=1, max_length=4)]
     train_samples: Samples
