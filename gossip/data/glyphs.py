@@ -1,8 +1,8 @@
 """Draws the data set `glyphs`: digits from Pillow's built-in font, for a first run without a download.
 
 Every image shows one digit: stretched, slanted, turned and bent, with parts of other digits, strokes and dots at its
-border, and with noise. A small convnet learns them easily, a linear model cannot. The images depend on the recipe, on GENERATOR and on Pillow's font rasteriser. The labels are the same on
-every machine.
+border, and with noise. A small convnet learns them easily, a linear model cannot. The images depend on the recipe, on
+GENERATOR and on Pillow's font rasteriser. The labels are the same on every machine.
 """
 
 from __future__ import annotations

@@ -73,7 +73,8 @@ def test_a_locale_without_any_signs_is_one_of_them(tmp_path: Path) -> None:
 def test_the_scripts_take_any_terminal_too(tmp_path: Path) -> None:
     """A run's name, or a line of a node's log."""
     code = (
-        "import sys; sys.path.insert(0, sys.argv[1]); from script import main_of; main_of(lambda **_: print('Büro – 1'))"
+        "import sys; sys.path.insert(0, sys.argv[1]); from script import main_of; "
+        "main_of(lambda **_: print('Büro – 1'))"
     )
     spoken = run([sys.executable, "-c", code, str(CHECKOUT / "analysis")], tmp_path, PYTHONIOENCODING="ascii")
     assert (spoken.stdout, spoken.returncode) == (b"B\\xfcro - 1\n", 0), spoken.stderr.decode()
