@@ -8,6 +8,7 @@ import os
 import random
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -21,6 +22,7 @@ from PIL import Image, ImageDraw
 from workloads import experiment_of
 
 import gossip
+from gossip.apps.queue.store import DONE, OVER, Store
 from gossip.data.store import Dataset
 from gossip.sim.workloads import Training
 from gossip.training.trainer import Trainer
@@ -110,7 +112,11 @@ def own_table(folder: Path) -> Path:
 def pytorch_loop(folder: Path) -> Path:
     """A user's own loop as a job of the queue, which reads what it prints."""
     command(folder, "queue", "add", "--name", "loop", "--", sys.executable, DIGITS, "--steps", "1500")
-    command(folder, "queue", "run")
+    with Store(folder / "queue") as store:
+        while (job := store.job(1)).state not in OVER:
+            time.sleep(0.5)
+    if job.state != DONE:
+        raise SystemExit(f"{DIGITS}: {job.state}, exit status {job.status}")
     return folder / "runs" / "loop"
 
 
