@@ -11,6 +11,7 @@ import pytest
 from fork_server import ForkServer
 from home_lab import Commands, internet
 from homelab import Internet
+from netlab import NoMachinesError
 from processes import ONE_THREAD
 
 
@@ -43,3 +44,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Any:
     if report.when == "call" and report.failed:
         item.has_failed = True  # type: ignore[attr-defined]
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Any:
+    """Skip a test whose router needs a missing program. The fixture `net` never sees a test's exceptions."""
+    try:
+        return (yield)
+    except NoMachinesError as error:
+        pytest.skip(str(error))
