@@ -14,8 +14,8 @@ from gossip.platforms import IS_WINDOWS
 
 # Tests start in this order, and all others after them. With short tests at the end, no worker is left running alone.
 LONGEST_FIRST = (
-    "tests/platforms/test_wine.py", "tests/test_released.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/",
-    "tests/system/", "tests/torch/",
+    "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/",
+    "tests/released/", "tests/torch/",
 )  # fmt: skip
 # Tests of the commands that Windows refuses. They run shells, and stand-ins for ssh, systemd and clouds on the PATH.
 OF_POSIX_COMMANDS = re.compile(

@@ -116,7 +116,7 @@ def of_schema(schema: dict[str, Any], is_required: bool = False) -> Setting:
         return [each[keyword] for each in alternatives for keyword in keywords if keyword in each]
 
     return Setting(
-        default=schema.get("default"),
+        default=_default(schema.get("default")),
         types=values("type"),
         choices=[str(choice) for choices in values("enum") for choice in choices],
         minimum=min(values("minimum", "exclusiveMinimum"), default=-math.inf),

@@ -1,0 +1,83 @@
+"""The stored files of each release, and a way to work on a copy of them.
+
+`stored/COMMIT.zip` holds the files that the release wrote, and `stored/COMMIT.json` what it read from them (see
+`readers.py`). `python -m tests.released.make COMMIT` makes both. The keys in them belong to these runs only.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import socket
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4")
+STORED = Path(__file__).parent / "stored"
+ANY_PORT = "tcp://127.0.0.1:0"
+# In text files, these stand for the folder in which the files were made, and for the ports that were free then.
+FOLDER, PORT = "@FOLDER@", "@PORT@"
+LOCAL_ADDRESS = r"(127\.0\.0\.1[\]a-z.]*):\d{5}"  # also in IPv6 notation, or as a meeting point
+TEXT_SUFFIXES = (".json", ".jsonl", ".toml", ".member", ".txt", ".log")
+
+
+def answers(release: str) -> dict[str, Any]:
+    return json.loads((STORED / f"{release}.json").read_text(encoding="utf-8"))
+
+
+def contents(release: str) -> dict[str, bytes]:
+    with zipfile.ZipFile(STORED / f"{release}.zip") as archive:
+        return {name: archive.read(name) for name in archive.namelist()}
+
+
+def with_placeholders(text: str, folder: Path) -> str:
+    return re.sub(LOCAL_ADDRESS, rf"\1:{PORT}", text.replace(str(folder), FOLDER))
+
+
+def pack(folder: Path, release: str) -> None:
+    with zipfile.ZipFile(STORED / f"{release}.zip", "w") as archive:
+        for path in sorted(filter(Path.is_file, folder.rglob("*"))):
+            content = path.read_bytes()
+            if path.suffix in TEXT_SUFFIXES:
+                content = with_placeholders(content.decode(), folder).encode()
+            archive.writestr(zipfile.ZipInfo(path.relative_to(folder).as_posix()), content, zipfile.ZIP_DEFLATED)
+
+
+@contextlib.contextmanager
+def working_in(folder: Path) -> Iterator[None]:
+    """Make `folder` the working directory, and the place of everything that gossip keeps for a user."""
+    places = {
+        "GOSSIP_CACHE": "cache",
+        "GOSSIP_DATA": "data",
+        "GOSSIP_QUEUE": "queue.sqlite",
+        "GOSSIP_DEPLOY_STATE": "deployments",
+        "XDG_CONFIG_HOME": "config",
+        "XDG_STATE_HOME": "state",
+    }
+    variables = {variable: str(folder / name) for variable, name in places.items()}
+    # A volunteer must not depend on this machine's desktop.
+    variables |= {f"DBUS_{bus}_BUS_ADDRESS": f"unix:path={folder}/none" for bus in ("SYSTEM", "SESSION")}
+    with contextlib.chdir(folder), patch.dict(os.environ, variables, DISPLAY="", WAYLAND_DISPLAY=""):
+        yield
+
+
+@contextlib.contextmanager
+def unpacked(release: str, folder: Path) -> Iterator[None]:
+    """Work in a copy of a release's files. Stored addresses lead to a reserved port that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        port = str(reserved.getsockname()[1])
+        for name, content in contents(release).items():
+            path = folder / name
+            if path.suffix in TEXT_SUFFIXES:
+                content = content.decode().replace(FOLDER, str(folder)).replace(PORT, port).encode()
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch(0o600)  # gossip refuses keys that others can read
+            path.write_bytes(content)
+        with working_in(folder):
+            yield

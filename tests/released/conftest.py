@@ -1,0 +1,40 @@
+"""Tests that everything a release stored still opens, and that everything written against it still runs.
+
+`stored/` has files that the releases made (see `archives.py`), and `interface/` their commands, keys and names. If a
+test here fails, users' files or programs would break: change the code, not these records. tests/net/test_versions.py
+covers the wire protocol.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gossip.platforms import IS_WINDOWS
+from tests.released.archives import unpacked
+
+
+@pytest.fixture
+def files(release: str, tmp_path: Path) -> Iterator[None]:
+    """The test runs in a copy of the files of its parameter `release`."""
+    if IS_WINDOWS:
+        pytest.skip("needs POSIX: the paths in the stored files")
+    with unpacked(release, tmp_path):
+        yield
+
+
+@pytest.fixture
+def slow_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes in this process use little CPU time while the test talks to them."""
+    from gossip.training.trainer import Trainer
+
+    step = Trainer.step
+
+    def slow_step(trainer: Trainer) -> float:
+        time.sleep(0.01)
+        return step(trainer)
+
+    monkeypatch.setattr(Trainer, "step", slow_step)

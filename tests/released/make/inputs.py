@@ -1,0 +1,97 @@
+"""Generates what a user would bring: pictures, tables, recipes, experiments and a hostfile."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from PIL import Image
+
+from tests.released.archives import ANY_PORT
+
+CLASSES = ("top", "middle", "bottom")
+MLP = ["dense 6", "relu", "dense 6", "relu", "dense classes"]
+ALL_LAYERS = [
+    *("conv 4 3x3 same nobias", "batchnorm", "relu", "mark skip", "conv 4 3x3 same", "groupnorm 2", "add skip"),
+    *("maxpool 2", "avgpool 2", "dense classes"),
+]
+HOSTFILE = """\
+one.invalid slots=2 listen=7800 price=0.25
+user@two.invalid advertise=192.0.2.2
+aws:eu-west-1 count=2 type=c7a.large spot hours=3
+gcp:us-east1-b count=1 type=e2-small hours=3
+azure:northeurope count=1 type=Standard_B2s hours=3 closed
+slurm:three.invalid count=4 partition=short cpus=2 hours=1
+pbs:four.invalid count=2 queue=batch ppn=2 hours=1
+"""
+
+
+def images(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
+    """Noise of 8 x 8 pixels, with a faint band whose position is the class, so that models stay unsure."""
+    labels = np.arange(count, dtype=np.uint8) % 3
+    bands = np.arange(8)[None, :, None] // 3 == labels[:, None, None]
+    return (np.random.default_rng(seed).integers(200, size=(count, 8, 8)) + 40 * bands).astype(np.uint8), labels
+
+
+def pictures(folder: str, count: int = 24, seed: int = 0, size: tuple[int, int] = (8, 8)) -> None:
+    for number, (pixels, label) in enumerate(zip(*images(count, seed), strict=True)):
+        path = Path(folder, CLASSES[label], f"{number}.png")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).resize(size, Image.Resampling.NEAREST).save(path)
+
+
+def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
+    """Parcels, with a long-tailed column; unless `only_numbers`, also with gaps, words and dates."""
+    rng, rows = np.random.default_rng(seed), []
+    for number in range(36):
+        label = number % 3
+        row = {"length": f"{rng.normal(30 + 5 * label, 6):.1f}", "value": f"{rng.lognormal(3 + label, 2):.2f}"}
+        if not only_numbers:
+            row |= {"depot": rng.choice(["east", "west"]), "sent": str(np.datetime64("2021-01-01") + rng.integers(365))}
+            row |= {"length": ""} if number % 10 == 9 else {}
+        rows.append(row | {"label": ("letter", "box", "crate")[label]})
+    Path(path).write_text("".join(",".join(cells) + "\n" for cells in [rows[0], *map(dict.values, rows)]))
+
+
+def recipes() -> None:
+    """data/idx.toml and data/zips.toml, with their files."""
+    Path("data").mkdir()
+    idx, zips = {}, {}
+    for seed, (part, count) in enumerate([("train", 120), ("test", 30)]):
+        for kind, array in zip(("images", "labels"), images(count, seed), strict=True):
+            header = np.array([2048 + array.ndim, *array.shape], ">u4")
+            idx[f"{part}_{kind}"] = path = Path("data", f"{part}-{kind}.gz")
+            path.write_bytes(gzip.compress(header.tobytes() + array.tobytes()))
+        pictures(part, count, seed)
+        zips[f"{part}_images"] = Path(shutil.make_archive(f"data/{part}", "zip", base_dir=part))
+        shutil.rmtree(part)
+    for name, files in (("idx", idx), ("zips", zips)):
+        text = _toml(name=name, format=name, shape=[8, 8, 1], classes=CLASSES, mean=[0.45], std=[0.25])
+        text += _toml(train_samples=120, test_samples=30)
+        for role, path in files.items():
+            digest = hashlib.sha256(path.read_bytes()).hexdigest()
+            text += "[[files]]\n" + _toml(role=role, name=path.name, bytes=path.stat().st_size, sha256=digest)
+        Path("data", f"{name}.toml").write_text(text)
+
+
+def experiment(name: str, recipe: str = "data/idx.toml", **changes: dict[str, Any]) -> str:
+    """Write an experiment that trains a small MLP until it is stopped, and return its path. changes: by section."""
+    sections = {
+        "data": {"recipe": recipe, "shards": 1},
+        "model": {} if "model" in changes else {"layers": MLP},
+        "train": {"samples": 10**9, "batch": 16, "learning_rate": 0.003, "warmup": 0.0},
+        "exchange": {"every_steps": 10},
+        "node": {"listen": ANY_PORT, "threads": 1, "data_dir": str(Path(recipe).parent)},
+    }
+    tables = [f"[{section}]\n" + _toml(**keys | changes.get(section, {})) for section, keys in sections.items()]
+    Path(f"{name}.toml").write_text("\n".join([_toml(name=name, seed=5), *tables]))
+    return f"{name}.toml"
+
+
+def _toml(**values: Any) -> str:
+    return "".join(f"{key} = {msgspec.json.encode(value).decode()}\n" for key, value in values.items())

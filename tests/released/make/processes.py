@@ -1,0 +1,60 @@
+"""Runs a release's nodes and commands as processes."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.released.archives import ANY_PORT
+from tests.released.readers import gossip
+from tests.released.waiting import wait_until
+
+PACED = Path(__file__).parents[2] / "system" / "paced.py"  # slow steps keep the event logs short
+
+
+@contextlib.contextmanager
+def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """A command, which is stopped in order at the end of the block."""
+    with subprocess.Popen([sys.executable, PACED, "python", "-m", "gossip", *words]) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextlib.contextmanager
+def node(name: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """A node in runs/NAME that has started."""
+    with running("node", *words, "--listen", ANY_PORT, "--run-dir", f"runs/{name}") as process:
+        wait_until(lambda: process.poll() is not None or count_events(f"runs/{name}", "status"))
+        assert process.poll() is None, f"the node {name} has ended"
+        yield process
+
+
+def count_events(runs: str, event: str) -> int:
+    """runs: a pattern of folders."""
+    return sum(path.read_text().count(f'"event":"{event}"') for path in Path().glob(f"{runs}/events.jsonl"))
+
+
+def wait_for_exchanges(runs: str) -> None:
+    wait_until(lambda: count_events(runs, "exchange_mixed") >= 10)
+
+
+def save_ticket(run: str, name: str = "") -> str:
+    """Make a ticket that is valid for 60 years, and keep it in a file."""
+    ticket = gossip("ticket", f"runs/{run}", "--valid", "22000 days")["ticket"]
+    Path(f"{name or run}.ticket").write_text(ticket)
+    return ticket
+
+
+def stopped_pair(name: str, first: list[str], second: list[str]) -> None:
+    """Two members, runs/NAME and runs/NAME-peer, that have exchanged and were then stopped."""
+    with node(name, *first), node(f"{name}-peer", "--join", save_ticket(name), *second):
+        wait_for_exchanges(f"runs/{name}-peer")
+
+
+def finished_run(name: str, *words: str) -> None:
+    gossip("train", *words, "--nodes", "1", "--alone-steps", "0", "--run-dir", f"runs/{name}")

@@ -1,0 +1,220 @@
+"""What each release stores: the formats that it introduced, and stopped nodes.
+
+This runs with the release's code, in an empty folder. So modules have the names that they had then.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from pathlib import Path
+from unittest.mock import patch
+
+import msgspec
+import safetensors.numpy
+
+from tests.released.make import inputs
+from tests.released.make.processes import finished_run, node, running, save_ticket, stopped_pair, wait_for_exchanges
+from tests.released.readers import board_client, gossip, output, read_json
+
+SHORT = {"samples": 3000}
+DATA = ["--data-dir", "data"]
+SWEEP = "sweep short.toml --grid train.momentum=0.5,0.9 --samples 500 --jobs 1 --folder sweep"
+# What each release is asked, in addition to `stages.QUESTIONS_BY_PATTERN`.
+QUESTIONS = {
+    "57cecc6": [
+        "model format-1.safetensors",
+        "gossip predict format-1.safetensors pictures/top/0.png",
+        "gossip predict runs/finished pictures/top/0.png",
+        "gossip eval runs/finished",
+        "gossip eval runs/simulated",
+        "gossip status runs/finished",
+        "gossip status runs/simulated",
+        f"gossip {SWEEP}",
+        "promoted sweep",
+        "exported runs/finished",
+    ],
+    "8b88276": [
+        "gossip eval runs/finished",
+        "gossip predict runs/finished pictures/top/0.png",
+        "gossip status runs/finished",
+        "queue",
+        "board_notes finished",
+        "deployment lab",
+    ],
+    "b820ec1": [
+        "gossip eval runs/finished",
+        "gossip eval runs/own",
+        "gossip predict runs/finished other.csv",
+        "gossip status runs/finished",
+        "exported runs/finished",
+        "identity",
+        "directory",
+        "volunteer",
+    ],
+    "b17fee4": [
+        "gossip eval runs/finished",
+        "gossip eval runs/dinov2-small",
+        "gossip predict runs/finished other.csv",
+        "gossip status runs/finished",
+        "exported runs/finished",
+        "cached_photo runs/dinov2-small photos/top/0.png",
+        "cached_photo runs/mobilenetv3-large photos/top/0.png",
+    ],
+}
+
+
+def make_57cecc6() -> None:
+    inputs.recipes()
+    inputs.pictures("pictures", 3)
+    layers = inputs.experiment("layers", "data/zips.toml", model={"layers": inputs.ALL_LAYERS}, train=SHORT)
+    finished_run("finished", layers, *DATA)
+    short = inputs.experiment("short", train=SHORT)
+    gossip("simulate", short, "--nodes", "3", "--step", "50ms", "--run-dir", "runs/simulated")
+    gossip(*SWEEP.split())
+    stopped_pair("stopped", [inputs.experiment("endless")], DATA)
+    first_model_format("runs/simulated/model.safetensors")
+    inputs.experiment("preset", "glyphs", model={"preset": "lenet"}, train={"batch": "auto"})
+    inputs.experiment(
+        "other-keys",
+        data={"partition": "dirichlet(0.3)", "shards": 2, "sample": "80%"},
+        model={"layers": inputs.MLP, "init": "runs/simulated/model.safetensors", "freeze": ["0.*"]},
+        train={"time": "90 min", "target_accuracy": 0.97, "plateau": 9, "optimizer": "nesterov", "momentum": 0.7}
+        | {"weight_decay": 0.002, "clip": 3.0, "label_smoothing": 0.1, "augment": ["flip", "crop 1"]},
+        exchange={"method": "8-bit", "blocks": 0.25, "momentum": "on"},
+        node={"advertise": "192.0.2.1:7800", "upload": "3 mbit/s", "backup": "backup", "checkpoint_every_s": 5.0},
+    )
+
+
+def first_model_format(source: str) -> None:
+    """Every release reads gossip-1, but none writes it. It has the same tensors, and the experiment as its metadata."""
+    with safetensors.safe_open(source, "np") as file:
+        metadata = {"format": "gossip-1", "spec": file.metadata()["spec"]}
+    safetensors.numpy.save_file(safetensors.numpy.load_file(source), "format-1.safetensors", metadata)
+
+
+def make_8b88276() -> None:
+    inputs.pictures("pictures", size=(12, 8))
+    inputs.table("table.csv", only_numbers=True)
+    gossip("data", "prepare", "pictures", "--size", "8", "--fit", "crop", "--out", "prepared/pictures")
+    gossip("data", "prepare", "table.csv", "--out", "prepared/table")
+    endless = inputs.experiment("endless", "prepared/table/recipe.toml", train={"optimizer": "adamw"})
+    deployment(endless)
+    queue()
+    finished_run("finished", inputs.experiment("short", "prepared/pictures/recipe.toml", train=SHORT))
+    notes = {"id": "finished", "tags": ["baseline", "8 × 8"], "note": "Try a wider layer.", "if_sick": "stop"}
+    board_client().post("/api/mark", json=notes).raise_for_status()
+    stopped_pair("stopped", [endless, "--secret", "swarm.secret"], [])
+    saved_loop()
+
+
+def queue() -> None:
+    """Jobs that are done, failed, cancelled and waiting. The release's store writes them; none is really run."""
+    from gossip.queue.store import Store
+
+    with Store() as store:
+        for state, status in (("done", 0), ("failed", 7)):
+            number = store.add(["sh", "-c", f"exit {status}"], folder=".", cores=2, name=state, limit_s=60.0)
+            store.claim(number)
+            store.begin(number, 0, "", f"runs/{state}")
+            store.end(number, state, status, f"exit status {status}")
+        store.cancel(store.add(["true"], folder=".", cores=1, memory=10**9, gpus=1))
+        store.add(["env"], folder=".", cores=1, environment={"SEED": "3"}, after=[1], priority=4, retries=1)
+
+
+def deployment(experiment: str) -> None:
+    """A planned deployment and invented measurements, written by the release's classes. No host is contacted."""
+    from gossip.deploy.measured import HostFigures, LinkFigures, Measured, MeasuredSwarm
+
+    from gossip.deploy.ssh.deployment import Options, StateFolder
+    from gossip.deploy.ssh.hostfile import read_hostfile
+    from gossip.spec import load
+
+    Path("hosts").write_text(inputs.HOSTFILE)
+    Path("deployments/lab").mkdir(parents=True)
+    hosts = read_hostfile(Path("hosts"))[:2]
+    StateFolder(Path("deployments"), "lab").plan(load(Path(experiment)), Options(wheelhouse="wheels"), hosts)
+    times = {"step_s": 0.0025, "slowdown": 1.1, "exchange_s": 0.002, "on_trainer_s": 0.001}
+    costs = Measured(**times, offer_bytes=300, answer_bytes=200, blocks=1, with_momentum=False, steps=90, exchanges=9)
+    figures = [HostFigures(host=host.label, threads=2, steps_per_s=400.0, costs=costs) for host in hosts]
+    link = LinkFigures(sender=hosts[0].label, receiver=hosts[1].label, round_trip_s=0.03, bytes_per_s=2e6)
+    measured = MeasuredSwarm(name="lab", measured_at=1e9, parameters=81, batch=16, hosts=figures, links=[link])
+    Path("deployments/lab/measured.json").write_bytes(msgspec.json.encode(measured))
+
+
+def saved_loop() -> None:
+    from tests.released.torch_loop import SAVED_STEPS, Loop
+
+    loop = Loop()
+    with loop.join(steps=1000, folder="loops/run") as swarm:
+        loop.train(SAVED_STEPS)
+        loop.save("loop.pt", swarm)
+        shutil.copytree("loops", "as-saved")
+    shutil.rmtree("loops")
+    Path("as-saved").rename("loops")  # as if the process had been killed after saving
+
+
+def make_b820ec1() -> None:
+    public_swarm()
+    table_model()
+    for seed, folder in enumerate(("pictures", "other-pictures")):
+        inputs.pictures(folder, seed=seed)
+    stopped_pair("own", ["pictures", "--time", "9 h", "--share", "20%"], ["other-pictures"])
+    saved_loop()
+
+
+def public_swarm() -> None:
+    """A swarm whose owner has an identity, bans a member, publishes the run and gets a volunteer.
+
+    The audits' verdicts are invented, so that there is one of each kind. The release's code writes them.
+    """
+    from gossip.volunteer.settings import Settings, state_folder
+
+    from gossip.commands.directory import _key_in
+    from gossip.thanks.audits import note_audits
+
+    inputs.pictures("common", 150)
+    gossip("data", "prepare", "common", "--size", "8", "--out", "prepared/common")
+    shutil.rmtree("common")
+    output("identity", "--name", "Zoë")
+    directory = str(Path("directory").absolute())
+    _key_in(Path("directory.key"))
+    Path("others").mkdir()
+    with node("stopped", inputs.experiment("endless", "prepared/common/recipe.toml")):
+        with patch.dict(os.environ, XDG_CONFIG_HOME=str(Path("others").absolute())):
+            with node("banned", "--join", save_ticket("stopped", "before-ban")):
+                wait_for_exchanges("runs/banned")
+                gossip("ban", "runs/stopped", read_json("runs/banned/swarm.json")["key"][:8])
+            save_ticket("stopped")
+            gossip("publish", "runs/stopped", "--title", "Bands", "--description", "8 × 8", "--into", directory)
+            with running("volunteer", directory, "--listen", "none", "--priority", "normal"):
+                wait_for_exchanges("state/gossip/volunteer/runs/*")
+    for run, verdict in (("stopped", "sound"), ("banned", "unsound")):
+        key = read_json(f"runs/{run}/swarm.json")["key"]
+        note_audits(Path("runs/stopped"), [{"key": key, "verdict": verdict, "samples": 123_456, "why": ""}])
+    shutil.rmtree("others")
+    Settings(address=directory, cpu="50%", traffic="2GB/month", hours="20-6", listen="none").keep(state_folder())
+
+
+def table_model() -> None:
+    inputs.table("table.csv")
+    inputs.table("other.csv", seed=1)
+    finished_run("finished", "table.csv")
+
+
+def make_b17fee4() -> None:
+    inputs.pictures("photos", 15, size=(96, 80))
+    for backbone in ("dinov2-small", "mobilenetv3-large"):
+        finished_run(backbone, "photos", "--backbone", backbone)
+        Path("photos.toml").rename(f"{backbone}.toml")
+    table_model()
+    stopped_pair("own", ["table.csv", "--time", "9 h"], ["other.csv"])
+    inputs.recipes()
+    keys = {"optimizer": "muon", "scaling": "members", "class_weights": "balanced", "early_stop_after": "9 h"}
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with running("meet", "--host", "127.0.0.1", "--port", str(port)):
+        endless = inputs.experiment("endless", train=keys | {"steps_per_s": 100})
+        stopped_pair("stopped", [endless, "--meet", f"127.0.0.1:{port}"], DATA)
+    saved_loop()

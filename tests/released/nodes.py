@@ -1,0 +1,68 @@
+"""Resumes a stored node on a thread of this process."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+from gossip.live.node import NodeOptions, run_node
+from gossip.live.stop_signals import StopButton
+from gossip.observe import Console, strict_json
+from tests.released import readers
+from tests.released.archives import ANY_PORT
+from tests.released.waiting import TIMEOUT_S, wait_until
+
+
+class Node:
+    """A running node, and its events since it was resumed."""
+
+    def __init__(self, run: str, pool: ThreadPoolExecutor) -> None:
+        self.events: list[dict[str, Any]] = []
+        options = NodeOptions(run_dir=Path(run), listen=ANY_PORT)
+        self._result = pool.submit(run_node, None, options, Mock(Console, on_event=self.events.append))
+
+    def wait_for(self, name: str, holds: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
+        """The first event of this name for which `holds` is true."""
+
+        def find() -> dict[str, Any] | None:
+            has_ended = self._result.done()
+            found = next((event for event in self.events if event["event"] == name and holds(event)), None)
+            assert found or not has_ended, f"the node ended without the event {name}: {self.result()}"
+            return found
+
+        return wait_until(find)
+
+    def result(self) -> dict[str, Any]:
+        """What `gossip node --json` prints. Waits for the node's end."""
+        return json.loads(strict_json(self._result.result(TIMEOUT_S)))
+
+    def ticket(self, path: str) -> str:
+        """A stored ticket, with the port at which this node listens now."""
+        ticket, address = readers.ticket(path), self.wait_for("started")["address"]
+        return replace(ticket, seeds=((address, ticket.seeds[0][1]),)).text()
+
+
+@contextlib.contextmanager
+def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
+    """A node that has restored its checkpoint. peer: the other member, whose new port it has to be told."""
+    if peer:
+        path = Path(run, "swarm.json")
+        swarm = readers.read_json(path)
+        for member in swarm["seeds"] + swarm["members"]:
+            member["address"] = peer.wait_for("started")["address"]
+        path.write_text(json.dumps(swarm))
+    button = StopButton()
+    with patch("gossip.live.node.StopButton", return_value=button), ThreadPoolExecutor(1) as pool:
+        node = Node(run, pool)
+        try:
+            node.wait_for("restored")
+            node.wait_for("status")
+            yield node
+        finally:
+            button.reason = "the test is over"  # the node sees it at its next tick

@@ -1,0 +1,253 @@
+"""Reads each kind of stored file into plain values, with whichever version of gossip is imported.
+
+A question names a function of this module and its arguments, such as "checkpoint runs/first". The release answered it
+when the files were made, and the tests ask it again. So each function imports gossip's modules by the names that they
+had in the first release with that kind of file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import shlex
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import date
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+import numpy as np
+from click.testing import CliRunner
+
+from tests.released.archives import with_placeholders
+
+# Left out of answers: times that depend on the clock or on a file's date, and a list whose order depends on rounding.
+UNSTABLE_KEYS = {"heard_s", "last_event", "mistakes"}
+
+
+def answer(question: str) -> Any:
+    reader, *arguments = shlex.split(question)
+    return plain(globals()[reader](*arguments))
+
+
+def plain(values: Any) -> Any:
+    """As JSON would hold them, with a digest for each array, and placeholders for this folder and for ports."""
+    text = msgspec.json.encode(values, enc_hook=_encode).decode()
+    return json.loads(
+        with_placeholders(text, Path.cwd()),
+        object_hook=lambda found: {key: value for key, value in found.items() if key not in UNSTABLE_KEYS},
+    )
+
+
+def _encode(value: Any) -> str:
+    if isinstance(value, np.ndarray):
+        return f"{value.dtype}{list(value.shape)} {hashlib.sha256(value.tobytes()).hexdigest()[:16]}"
+    if isinstance(value, Path):
+        return str(value)
+    raise NotImplementedError(type(value))
+
+
+def read_json(path: str | Path) -> Any:
+    return json.loads(Path(path).read_text(encoding="utf-8"))
+
+
+def output(*words: str, stdin: str | None = None) -> str:
+    """What a command prints. It runs in this process, and must succeed."""
+    from gossip.cli import cli
+
+    result = CliRunner().invoke(cli, words, input=stdin, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def gossip(*words: str) -> Any:
+    """What a command prints with --json."""
+    return json.loads(output(*words, "--json").splitlines()[-1])
+
+
+# -- Since 57cecc6 ----------------------------------------------------------------------------------
+
+
+def experiment(path: str) -> Any:
+    from gossip.spec import load
+
+    found = load(Path(path))
+    return {"hash": found.hash.hex(), "values": found}
+
+
+def run(path: str) -> Any:
+    from gossip.swarmfile import read_swarm_file
+
+    from gossip.observe import read_events
+    from gossip.runs import RunFolder
+
+    folder = RunFolder.open(Path(path))
+    events = list(read_events(folder.events))
+    return {"hash": folder.experiment().hash.hex(), "events": len(events), "swarm": read_swarm_file(folder.path)}
+
+
+def checkpoint(run: str) -> Any:
+    from gossip.checkpoint import Checkpoints
+
+    return Checkpoints(Path(run, "checkpoints")).load()
+
+
+def model(path: str) -> Any:
+    from gossip.models.portable import read
+
+    found = read(Path(path))
+    names = ("x", "classes", "mean", "std", "columns", "label", "dtype", "backbone", "backbone_sha256")
+    return {name: getattr(found, name) for name in names if hasattr(found, name)}
+
+
+def samples(recipe: str) -> Any:
+    from gossip.data.recipes import read_recipe
+    from gossip.data.store import load_dataset
+
+    found = read_recipe(Path(recipe))
+    loaded = load_dataset(found, str(Path(recipe).parent))
+    labels = {name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")}  # once uint8
+    return {"recipe": found, "samples": replace(loaded, **labels)}
+
+
+def owner_key(path: str) -> str:
+    from gossip.owner import load_owner_key
+
+    return load_owner_key(Path(path)).public
+
+
+def ticket(path: str) -> Any:
+    from gossip.live.tickets import parse_ticket
+
+    return parse_ticket(Path(path).read_text(encoding="utf-8"))
+
+
+def promoted(sweep: str) -> Any:
+    output("sweep", "promote", sweep, "promoted.toml")
+    return experiment("promoted.toml")
+
+
+def exported(run: str) -> Any:
+    """The inputs and outputs of a new ONNX export, which users' programs rely on."""
+    from onnx import helper, load
+    from onnx.reference import ReferenceEvaluator
+
+    printed = gossip("export", "--onnx", run, "exported.onnx")
+    network = load("exported.onnx")
+    (source,) = network.graph.input
+    shape = [side.dim_value or 1 for side in source.type.tensor_type.shape.dim]
+    dtype = helper.tensor_dtype_to_np_dtype(source.type.tensor_type.elem_type)
+    values = np.arange(np.prod(shape)).reshape(shape).astype(dtype)
+    (logits,) = ReferenceEvaluator(network).run(None, {source.name: values})
+    names = [each.name for each in (source, *network.graph.output)]
+    return {"names": names, "classes": printed["classes"], "logits": logits.tolist()}
+
+
+# -- Since 8b88276 ----------------------------------------------------------------------------------
+
+
+def queue() -> Any:
+    from gossip.queue.store import Store
+
+    with Store() as store:
+        return [job.shown() | {"environment": store.environment(job.id)} for job in store.jobs()]
+
+
+def board_client() -> Any:
+    """A browser that has opened the board of `runs/` with its stored key."""
+    from gossip.web.access import board_key
+    from gossip.web.app import application
+    from starlette.testclient import TestClient
+
+    key = board_key(Path("runs"))
+    client = TestClient(application(Path("runs"), key), headers={"X-Gossip-Board": "1"})
+    client.get("/", params={"key": key}).raise_for_status()
+    return client
+
+
+def board_notes(run: str) -> Any:
+    client = board_client()
+    return {"cookies": dict(client.cookies), "marks": client.get("/api/run", params={"id": run}).json()["marks"]}
+
+
+def deployment(name: str) -> Any:
+    from gossip.deploy.measured import read_measured
+
+    from gossip.deploy.ssh.deployment import StateFolder
+    from gossip.deploy.ssh.hostfile import read_hostfile
+
+    return {
+        "state": StateFolder(Path("deployments"), name).load(),
+        "measured": read_measured(Path("deployments", name, "measured.json")),
+        "hostfile": read_hostfile(Path("hosts")),
+    }
+
+
+def saved_loop(path: str) -> Any:
+    from tests.released.torch_loop import Loop
+
+    loop = Loop()
+    return {"member": loop.load(path), "state": loop.state()}
+
+
+# -- Since b820ec1 ----------------------------------------------------------------------------------
+
+
+def identity() -> Any:
+    """The stored identity, and the one that its phrase restores on an empty disk."""
+    from gossip.identity.person import identity_file, read_person
+
+    stored = read_person()
+    identity_file().unlink()
+    output("identity", "--restore", stdin=stored.phrase)
+    secrets = [person.node_secret(b"swarm id", 1) for person in (stored, read_person())]
+    return {"name": stored.name, "phrase": stored.phrase, "node_secrets": secrets}
+
+
+@contextlib.contextmanager
+def time_of_publication() -> Iterator[None]:
+    """Set the clock to when the entries in `directory/` were signed, since they expire within a month."""
+    made = max(read_json(path)["made"] for path in Path("directory").glob("*.json"))
+    with patch("time.time", return_value=made + 1):
+        yield
+
+
+def directory() -> Any:
+    from gossip.directory.client import trainings
+
+    from gossip.commands.directory import _key_in
+
+    refused: list[str] = []
+    with time_of_publication():
+        entries = trainings("directory", say=refused.append)
+    return {"entries": entries, "refused": refused, "key": _key_in(Path("directory.key"))}
+
+
+def volunteer() -> Any:
+    from gossip.volunteer import settings, traffic, trainings
+
+    folder = settings.state_folder()
+    day = date.fromisoformat(max(read_json(folder / "traffic.json")))
+    store = trainings.RunStore if hasattr(trainings, "RunStore") else trainings.Folder
+    return {
+        "settings": settings.kept_settings(folder),
+        "traffic": traffic.Book(folder / "traffic.json").of("month", day),
+        "runs": store(folder / "runs").begun(str(Path("directory").absolute())),
+    }
+
+
+# -- Since b17fee4 ----------------------------------------------------------------------------------
+
+
+def cached_photo(run: str, photo: str) -> Any:
+    """A photo's cached features, and the model's answer to them. Needs no weights of the backbone."""
+    from gossip import load_model
+    from gossip.backbones.cache import FeatureCache
+    from gossip.backbones.catalog import find_backbone
+
+    trained = load_model(run)
+    features = FeatureCache(find_backbone(trained.backbone)).get(Path(photo).read_bytes())
+    return {"features": features, "probabilities": trained.predict(features[None])[1].tolist()}

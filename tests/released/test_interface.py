@@ -1,0 +1,107 @@
+"""Released commands, keys of files and Python names accept what they accepted, with the same defaults."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from gossip import spec
+from gossip.apps.sweep import sweep_file
+from gossip.cli import cli
+from gossip.data.recipes import Recipe, RecipeFile
+from gossip.models.presets import PRESETS
+from tests.released.settings import Setting, breaking_changes, of_click, of_schema, released
+
+
+@pytest.mark.parametrize("command", released("commands"))
+def test_a_command_keeps_its_options(command: str) -> None:
+    assert breaking_changes(released("commands")[command], of_click(cli, command.split()[1:])) == []
+
+
+def keys_of(struct: type, prefix: str = "") -> dict[str, Setting]:
+    schema = msgspec.json.schema(struct)["$defs"][struct.__name__]
+    return {prefix + key: of_schema(value, key in schema["required"]) for key, value in schema["properties"].items()}
+
+
+def keys_by_type(types: dict[str, Any]) -> dict[str, Setting]:
+    return {key: of_schema(msgspec.json.schema(kind)) for key, kind in types.items()}
+
+
+def test_experiments_keep_their_keys() -> None:
+    keys = keys_by_type(spec.TOP_LEVEL)
+    for name, section in spec.SECTIONS.items():
+        keys |= keys_of(section, f"{name}.")
+    assert breaking_changes(released("keys")["experiment"], keys) == []
+
+
+def test_recipes_keep_their_keys() -> None:
+    assert breaking_changes(released("keys")["recipe"], keys_of(Recipe) | keys_of(RecipeFile, "files.")) == []
+
+
+def test_sweep_files_keep_their_keys() -> None:
+    assert breaking_changes(released("keys")["sweep"], keys_by_type(sweep_file.KEYS)) == []
+
+
+def test_presets_keep_their_layers() -> None:
+    presets = released("package")["presets"]
+    assert {name: list(PRESETS[name]) for name in presets} == presets
+
+
+def test_the_package_keeps_its_extras_and_its_command() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert set(released("package")["extras"]) <= set(project["optional-dependencies"])
+    assert set(released("package")["entry_points"]) <= set(project["scripts"])
+
+
+def spelled(parameter: inspect.Parameter) -> str:
+    """As in interface/python.json: without its annotation, and the same on every system."""
+    if isinstance(parameter.default, Path):
+        return f"{parameter.name}=Path({parameter.default.as_posix()!r})"
+    if inspect.isfunction(parameter.default):
+        return f"{parameter.name}=function"
+    return str(parameter.replace(annotation=parameter.empty))
+
+
+def changed_parameters(old: list[str], function: Any) -> Iterator[str]:
+    new = {spelled(each): each.kind for each in inspect.signature(function).parameters.values() if each.name != "self"}
+    yield from (f"no longer takes {each}" for each in old if each not in ("*", *new))
+    yield from (f"now requires {each}" for each in new if each not in old and each.isidentifier())
+    count = next((index for index, each in enumerate(old) if each.startswith("*")), len(old))
+    positional = [each for each, kind in new.items() if kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD]
+    if positional[:count] != old[:count]:
+        yield f"the positional parameters {old[:count]} became {positional}"
+
+
+def changes_of(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
+    """path: a function, a class, or CLASS.MEMBER."""
+    parent, _, name = path.rpartition(".")
+    owner = getattr(module, parent) if parent else module
+    if not hasattr(owner, name):
+        if not (old.get("is_value") and name in inspect.get_annotations(owner)):  # a field without a default
+            yield "removed"
+        return
+    found = getattr(owner, name)
+    if old.get("is_value") and callable(found):
+        yield "became a method"
+    for base in old.get("bases", ()):
+        if not base.startswith("_") and base not in [each.__name__ for each in found.__mro__]:
+            yield f"no longer inherits from {base}"
+    if "parameters" in old:
+        yield from changed_parameters(old["parameters"], found)
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] if "torch" in name else []) for name in released("python")]
+)
+def test_a_module_keeps_its_names_and_signatures(name: str) -> None:
+    if "torch" in name:
+        pytest.importorskip("torch")
+    module, names = importlib.import_module(name), released("python")[name]
+    assert [f"{path}: {change}" for path, old in names.items() for change in changes_of(module, path, old)] == []

@@ -1,0 +1,129 @@
+"""Commands and scripts print their released JSON keys. test_resuming.py has those that need a running swarm."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from gossip.apps.volunteer.status import VolunteerStatus
+from gossip.net.findings import OK, Finding
+from gossip.observe import read_events
+from tests.released.archives import ANY_PORT
+from tests.released.comparing import assert_events, assert_keys
+from tests.released.readers import gossip, output
+from tests.released.settings import released
+from tests.released.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files")]
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+# The release whose files a command gets, the name of its output in interface/outputs.json, and the command.
+COMMANDS = [
+    ("57cecc6", "predict", "predict runs/finished pictures/top/0.png"),
+    ("57cecc6", "export", "export --onnx runs/finished model.onnx"),
+    ("57cecc6", "lr-find", "lr-find short.toml --steps 60"),
+    ("8b88276", "plan", "plan endless.toml --measured deployments/lab/measured.json --seconds 0.1"),
+    ("57cecc6", "sweep", "sweep short.toml --grid train.momentum=0.5,0.9 --samples 500 --folder sweep"),
+    ("8b88276", "data-look", "data look prepared/pictures --sheet sheet.png"),
+    ("8b88276", "data-prepare", "data prepare table.csv --out again"),
+    ("b820ec1", "thanks", "thanks runs/stopped"),
+    ("b17fee4", "eval", "eval runs/finished"),
+    ("b17fee4", "predict-many", "predict runs/finished other.csv --out classes.csv"),
+]
+
+
+def printed_by(*words: str | Path) -> object:
+    """The JSON of a Python program that needs a process of its own."""
+    return json.loads(subprocess.check_output([sys.executable, *words, "--json"]).splitlines()[-1])
+
+
+@pytest.mark.parametrize(("release", "name", "command"), COMMANDS, ids=[name for _, name, _ in COMMANDS])
+def test_a_command_keeps_its_keys(name: str, command: str) -> None:
+    if name == "export":
+        pytest.importorskip("onnx")
+    assert_keys(name, gossip(*command.split()))
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+@pytest.mark.parametrize("script", [name for name in released("outputs") if name.endswith(".py")])
+def test_a_script_keeps_its_keys(script: str) -> None:
+    assert_keys(script, printed_by(CHECKOUT / script, "runs/simulated"))
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_a_live_run_keeps_its_result_and_events() -> None:
+    spec = Path("short.toml")
+    spec.write_text(spec.read_text().replace("[model]", '[model]\ninit = "format-1.safetensors"') + 'backup = "backup"')
+    assert_keys("train", gossip("train", "short.toml", "--nodes", "1", "--alone-steps", "10", "--run-dir", "new"))
+    events = list(read_events(Path("new/nodes/n0/events.jsonl")))
+    assert_events(events, "started", "started_from", "prepared", "ready", "settling", "backup_made", "finished")
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_a_simulation_keeps_its_result_and_events() -> None:
+    """Events of rare faults are checked as far as this seed brings them about."""
+    words = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
+    assert_keys("simulate", gossip(*words.split()))
+    events = list(read_events(Path("new/events.jsonl")))
+    assert_events(events, "training", "status", "pacing", "evaluated", "checkpoint_saved", "leaving")
+    assert_events(events, "link_up", "link_down", "member_alive", "member_suspect", "reachability")
+    assert_events(events, "exchange_answered", "exchange_mixed", "fragment_given", "donors_compared", "state_received")
+    assert_events(events, *released("events").keys() & {event["event"] for event in events})
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_a_node_in_the_background_keeps_its_keys() -> None:
+    log = Path("runs/stopped/events.jsonl")
+    log.write_text("")
+    started = printed_by("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
+    try:
+        wait_until(lambda: list(read_events(log, names=["status"])))
+    finally:
+        stopped = gossip("stop", "runs/stopped", "--patience", "100", "--kill")
+    assert_keys("stop", stopped)
+    assert_keys("node --detach", started)
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_the_doctor_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its checks are replaced, since their verdicts depend on the machine."""
+    checkup = Mock(findings=[Finding("port", OK, "free")])
+    monkeypatch.setattr("gossip.net.network_check.check_network", Mock(return_value=checkup))
+    for check in ("check_machine", "check_firewall"):
+        monkeypatch.setattr(f"gossip.deploy.doctor.{check}", Mock(return_value=[]))
+    assert_keys("doctor", gossip("doctor", "--listen", ANY_PORT))
+
+
+@pytest.mark.parametrize("release", ["b820ec1"])
+def test_a_volunteer_keeps_its_keys() -> None:
+    assert_keys("volunteer", VolunteerStatus(state="resting").event())
+
+
+@pytest.mark.parametrize("release", ["8b88276"])
+def test_the_stored_queue_takes_changes_and_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)  # so none is started
+    output("queue", "cancel", "4")
+    output("queue", "add", "--", "true")
+    assert_keys("queue", printed := gossip("queue"))
+    states = {job["id"]: job["state"] for job in printed["jobs"]}
+    assert states == {1: "done", 2: "failed", 3: "cancelled", 4: "cancelled", 5: "waiting"}
+
+
+@pytest.mark.parametrize("release", ["8b88276"])
+def test_the_stored_deployment_is_inspected_and_collected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stand-in for ssh runs the remote commands here, in a home folder that holds a stored node."""
+    shutil.copytree("runs/stopped", ".gossip/lab/one.invalid/nodes/n0/run")
+    ssh = tmp_path / "ssh"
+    ssh.write_text(f'#!/bin/sh\nshift $(($# - 1))\nexport HOME="{tmp_path}"\nexec sh -c "$1"\n')
+    ssh.chmod(0o700)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{Path(sys.executable).parent}", prepend=os.pathsep)
+    assert_keys("deploy-status", gossip("deploy", "status", "--name", "lab"))
+    assert_keys("deploy-collect", collected := gossip("deploy", "collect", "collected", "--name", "lab"))
+    assert collected["best"] == "n0"

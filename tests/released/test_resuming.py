@@ -1,0 +1,127 @@
+"""Nodes and PyTorch loops that a release stopped go on from their whole state, and their old keys still work."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip.errors import GossipError
+from gossip.training.trainer import Trainer, TrainerState
+from tests.released.archives import RELEASES, answers
+from tests.released.comparing import assert_events, assert_keys, changed_values
+from tests.released.nodes import resumed
+from tests.released.readers import answer, board_client, gossip, plain, read_json
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files", "slow_steps")]
+
+PAIRS = [("57cecc6", "stopped"), ("8b88276", "stopped"), ("b820ec1", "own"), ("b17fee4", "own"), ("b17fee4", "stopped")]
+# `seen_at` is set back on purpose (mixing/trust.py). The other two belong to heuristics that no longer exist.
+NOT_RESTORED = re.compile(r"/counters/policy/(alignment|trust/peers/\d+/1/(seen_at|is_proven)):")
+
+
+@pytest.fixture
+def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The state of each trainer directly after it has restored a checkpoint."""
+    states, restore = [], Trainer.restore
+
+    def restore_and_record(trainer: Trainer, state: TrainerState) -> None:
+        restore(trainer, state)
+        states.append(plain(trainer.state_in_place()))
+
+    monkeypatch.setattr(Trainer, "restore", restore_and_record)
+    return states
+
+
+@pytest.mark.parametrize(("release", "name"), PAIRS)
+def test_two_stopped_members_go_on_and_finish(release: str, name: str, restored: list[Any]) -> None:
+    runs = [f"runs/{name}", f"runs/{name}-peer"]
+    saved = [answers(release)[f"checkpoint {run}"][0] for run in runs]
+    with resumed(runs[0]) as first, resumed(runs[1], first) as second:
+        for node, checkpoint in zip((first, second), saved, strict=True):
+            node.wait_for("exchange_mixed")
+            node.wait_for("status", lambda event, step=checkpoint["step"]: event["step"] > step)
+        assert_keys(
+            "status-own" if name == "own" else "status TICKET", gossip("status", first.ticket(f"{name}.ticket"))
+        )
+        assert_keys("stop-run", gossip("stop", "--run", runs[0], "--yes"))
+        results = [first.result(), second.result()]
+
+    assert_keys("node-own" if name == "own" else "node", *results)
+    for run, checkpoint, state, result in zip(runs, saved, restored, results, strict=True):
+        expected = {"arrays": checkpoint["arrays"], "counters": checkpoint["notes"]["trainer"]}
+        assert [change for change in changed_values(expected, state) if not NOT_RESTORED.match(change)] == []
+        assert result["key"] == answers(release)[f"run {run}"]["swarm"]["key"][:8]
+        assert result["outcome"] == "finished"
+        assert result["exchanges"] > checkpoint["notes"]["node"]["exchanges"]["completed"]
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_an_old_owner_key_signs_commands(release: str) -> None:
+    run = "runs/stopped"
+    for path in Path(run, "checkpoints").iterdir():  # their notes do not say when they were saved
+        os.utime(path, (time.time() - 7200,) * 2)
+    with resumed(run) as node:
+        assert_keys("audit", gossip("audit", run))
+        for words in (["pause"], ["set", "lr=0.001"], ["resume"]):
+            assert_keys(words[0], printed := gossip(*words, "--run", run))
+            node.wait_for("command", lambda event, sequence=printed["sequence"]: event["sequence"] == sequence)
+        assert_keys("ticket", gossip("ticket", run))
+        assert_keys("publish", gossip("publish", run, "--title", "Bands", "--into", "directory"))
+        assert_keys("publish-remove", gossip("publish", run, "--remove", "--into", "directory"))
+        first = node.wait_for("restored")
+        assert_keys("rollback", gossip("rollback", run, "--to", "1 h ago", "--yes"))
+        assert node.wait_for("restored", lambda event: event is not first)["step"] == first["step"]
+    assert_events(node.events, "restored", "command")
+
+
+@pytest.mark.parametrize("release", ["57cecc6"])
+def test_a_swarm_from_before_bans_can_ban(release: str) -> None:
+    with resumed("runs/stopped") as owner, resumed("runs/stopped-peer", owner) as peer:
+        owner.wait_for("exchange_mixed")
+        assert_keys("ban", gossip("ban", "runs/stopped", read_json("runs/stopped-peer/swarm.json")["key"]))
+        assert "banned" in peer.result()["why"]
+
+
+@pytest.mark.parametrize("release", ["b820ec1"])
+def test_a_ban_and_the_thanks_outlast_the_upgrade(release: str) -> None:
+    with resumed("runs/stopped") as node:
+        status = gossip("status", node.ticket("stopped.ticket"))
+        with pytest.raises(GossipError, match="banned"):
+            gossip("status", node.ticket("before-ban.ticket"))
+    assert_keys("status TICKET", status)
+    assert [each["key"] for each in status["swarm"]["banned"]] == [read_json("runs/banned/swarm.json")["key"]]
+    question = "checkpoint runs/stopped"
+    before, after = (found[0]["notes"]["node"] for found in (answers(release)[question], answer(question)))
+    assert after["incarnation"] > before["incarnation"]
+    assert before["vouched"] and after["vouched"] == before["vouched"]
+
+
+@pytest.mark.parametrize("release", ["8b88276"])
+def test_the_board_pauses_a_resumed_node(release: str) -> None:
+    pytest.importorskip("starlette")
+    with resumed("runs/stopped") as node:
+        assert_keys("/api/tell", board_client().post("/api/tell", json={"id": "stopped", "command": "pause"}).json())
+        assert_events([node.wait_for("paused")], "paused")
+
+
+@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_a_saved_loop_goes_on_as_the_same_member(release: str) -> None:
+    pytest.importorskip("torch")
+    from tests.released.torch_loop import Loop
+
+    before, loop = read_json("loop.pt.member"), Loop()
+    Path("loop.pt.member").write_text(json.dumps(before | {"port": 0}))
+    with loop.join(loop.load("loop.pt")) as swarm:
+        assert loop.state() == answers(release)["saved_loop loop.pt"]["state"]
+        loop.train(5)
+        loop.save("again.pt", swarm)
+        assert_keys("torch-loop", plain({"status": swarm.status()}))
+    expected = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {"steps": before["steps"] + 5}
+    assert list(changed_values(expected, read_json("again.pt.member"))) == []

@@ -1,0 +1,62 @@
+"""This version reads the same values from each stored file as the release that wrote it."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.released import readers
+from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents
+from tests.released.comparing import changed_values
+
+BYTES_MAX = 3_000_000
+PACKAGE_BY_READER = {"saved_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
+# These answers are computed, so they depend on the processor's rounding. All others must be equal.
+COMPUTED, TOLERANCE = ("gossip eval", "gossip predict", "exported", "cached_photo"), 1e-3
+SLOW = (*COMPUTED, *PACKAGE_BY_READER, "gossip sweep")  # they load kernels or a large package
+# The first two releases showed a loss of 0 for a node that had not reported one.
+INTENDED = {"/nodes/0/loss: 0.0 became None"}
+
+
+def cases() -> list[Any]:
+    slow = [pytest.mark.slow, pytest.mark.xdist_group("released")]
+    return [
+        pytest.param(release, question, marks=slow if question.startswith(SLOW) else [])
+        for release in RELEASES
+        for question in answers(release)
+    ]
+
+
+@pytest.mark.usefixtures("files")
+@pytest.mark.parametrize(("release", "question"), cases())
+def test_a_file_reads_as_it_did(release: str, question: str) -> None:
+    if package := PACKAGE_BY_READER.get(question.split()[0]):
+        pytest.importorskip(package)
+    tolerance = TOLERANCE if question.startswith(COMPUTED) else 0.0
+    changes = sorted(set(changed_values(answers(release)[question], readers.answer(question), tolerance)) - INTENDED)
+    assert not changes, "\n".join(changes)
+
+
+def test_every_released_format_of_models_and_data_is_stored() -> None:
+    """Guards the maker: a run that silently chose another format would leave one untested."""
+    stored = b"".join(content for release in RELEASES for content in contents(release).values())
+    formats = {name.decode() for name in re.findall(rb'format"?\s*[:=]\s*"([\w-]+)"', stored)}
+    assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-checkpoint-1"}
+    assert formats >= {"glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "float-chunks", "float-own"}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_no_stored_file_names_a_folder_or_port_of_its_machine(release: str) -> None:
+    """tests/style does not look into archives."""
+    local = re.compile(f"/(home|root|tmp|work|Users|var)/|{LOCAL_ADDRESS}".encode())
+    assert [name for name, content in contents(release).items() if local.search(content)] == []
+
+
+def test_the_folder_stays_small_even_when_unpacked() -> None:
+    """Every clone carries it."""
+    paths = [path for path in Path(__file__).parent.rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    unpacked = sum(len(content) for release in RELEASES for content in contents(release).values())
+    assert sum(path.stat().st_size for path in paths) + unpacked < BYTES_MAX

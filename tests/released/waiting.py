@@ -1,0 +1,18 @@
+"""Waits for something that another thread or process does."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+TIMEOUT_S = 240.0  # enough to compile the kernels on a busy machine
+
+
+def wait_until(condition: Callable[[], Any], every_s: float = 0.05) -> Any:
+    """Returns the first true value of `condition()`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"still waiting after {TIMEOUT_S:.0f} s"
+        time.sleep(every_s)
+    return value
