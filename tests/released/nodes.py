@@ -51,8 +51,8 @@ class Node:
 @contextlib.contextmanager
 def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
     """A node that has restored its checkpoint. peer: the other member, whose new port it has to be told."""
+    path = Path(run, "swarm.json")
     if peer:
-        path = Path(run, "swarm.json")
         swarm = readers.read_json(path)
         for member in swarm["seeds"] + swarm["members"]:
             member["address"] = peer.wait_for("started")["address"]
@@ -63,6 +63,8 @@ def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
         try:
             node.wait_for("restored")
             node.wait_for("status")
+            address = node.wait_for("started")["address"]
+            wait_until(lambda: readers.read_json(path)["address"] == address)  # commands find the node by this file
             yield node
         finally:
             button.reason = "the test is over"  # the node sees it at its next tick

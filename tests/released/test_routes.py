@@ -57,7 +57,8 @@ def test_a_directory_keeps_its_routes() -> None:
         assert_keys("directory/list-POST", client.post("/list", params=query, json=entry).json())
         client.post("/members", params=query, json=[{"address": "127.0.0.1:7700", "key": "0f" * 32}]).raise_for_status()
         for route in ("list", "default", "model", "members", f"configuration/{entry['id']}.json"):
-            assert (reply := client.get(route, params=query).raise_for_status().json()), route
+            reply = client.get(route, params=query).raise_for_status().json()
+            assert reply, route
             assert_keys(f"directory/{route.partition('/')[0]}", reply)
         assert_keys("directory/openapi.json", client.get("/openapi.json", params=query).json()["paths"])
         assert entry["title"] in client.get("/", params=query).text

@@ -181,15 +181,17 @@ def public_swarm() -> None:
     directory = str(Path("directory").absolute())
     _key_in(Path("directory.key"))
     Path("others").mkdir()
-    with node("stopped", inputs.experiment("endless", "prepared/common/recipe.toml")):
-        with patch.dict(os.environ, XDG_CONFIG_HOME=str(Path("others").absolute())):
-            with node("banned", "--join", save_ticket("stopped", "before-ban")):
-                wait_for_exchanges("runs/banned")
-                gossip("ban", "runs/stopped", read_json("runs/banned/swarm.json")["key"][:8])
-            save_ticket("stopped")
-            gossip("publish", "runs/stopped", "--title", "Bands", "--description", "8 × 8", "--into", directory)
-            with running("volunteer", directory, "--listen", "none", "--priority", "normal"):
-                wait_for_exchanges("state/gossip/volunteer/runs/*")
+    with (
+        node("stopped", inputs.experiment("endless", "prepared/common/recipe.toml")),
+        patch.dict(os.environ, XDG_CONFIG_HOME=str(Path("others").absolute())),
+    ):
+        with node("banned", "--join", save_ticket("stopped", "before-ban")):
+            wait_for_exchanges("runs/banned")
+            gossip("ban", "runs/stopped", read_json("runs/banned/swarm.json")["key"][:8])
+        save_ticket("stopped")
+        gossip("publish", "runs/stopped", "--title", "Bands", "--description", "8 × 8", "--into", directory)
+        with running("volunteer", directory, "--listen", "none", "--priority", "normal"):
+            wait_for_exchanges("state/gossip/volunteer/runs/*")
     for run, verdict in (("stopped", "sound"), ("banned", "unsound")):
         key = read_json(f"runs/{run}/swarm.json")["key"]
         note_audits(Path("runs/stopped"), [{"key": key, "verdict": verdict, "samples": 123_456, "why": ""}])
