@@ -12,11 +12,13 @@ import os
 import sys
 from tempfile import TemporaryDirectory, mkdtemp
 
+from IPython.display import display
 from matplotlib import pyplot
 
 import gossip
 
 sys.path.append("..")
+from benchmarks.documents import plot
 from time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 pyplot.style.use("gossip.plots")
@@ -119,6 +121,15 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** more bytes make better nodes, but both curves bend. The first megabytes are worth many points each,
 # the last ones a fraction of one (each step to the right is ten times as many).
+
+# %% [markdown]
+# ## Beside other methods
+#
+# This plot is drawn from the committed rows of `python analysis/run.py bytes`. Each line joins the settings of one
+# method, from rare to frequent exchanges. [RESULTS.md](../RESULTS.md#bytes-against-accuracy) has the ranges.
+
+# %%
+display(plot())
 
 # %% [markdown]
 # ## Bytes buy time

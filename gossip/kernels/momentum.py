@@ -4,8 +4,7 @@ The scale S is the block's largest magnitude, rounded up, and the levels are -S,
 draw the same random number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it
 (subtractive dither, Roberts 1962; Schuchman 1964). What is received is then right on average, and its error has a
 variance of step^2 / 12 whatever the momentum. Rounding up or down at random is as unbiased, but near 0, where most
-coordinates are, its variance is three times as large: it lost 1.6 points of accuracy where this gains 0.4
-(analysis/exchange_convergence.py, H = 4, f = 0.1, rate 0.1).
+coordinates are, its variance is three times as large, which costs accuracy.
 
 A block without momentum has code 0, and is not averaged. Nor is a coordinate that is exactly 0, because no gradient
 ever reached it (padding, a dead unit): no level is 0, so that it would get nothing but noise.

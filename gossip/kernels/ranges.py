@@ -67,8 +67,8 @@ def next_range(own, message, large_share, floor, ceiling):
        that is too wide costs precision, but one that is too narrow costs the exchange.
     2. It is multiplied by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, which steers g to tau: one coordinate of a
        block differs by more than half the range in every fourth exchange. A multiple of the standard deviation would
-       collapse, because the tails are heavy. Four nodes with three MNIST classes each fail on 1-4 % of the blocks with
-       tau = 0.001, and on 10-24 % with 0.004, which costs 0.2 to 0.9 point (analysis/exchange_convergence.py).
+       collapse, because the tails are heavy. With a larger tau, more blocks of non-IID members fail,
+       which costs accuracy (analysis/exchange_convergence.py).
        It must not shrink ranges faster: when these halved with each exchange, they were close to 0 by the time a slow
        node came to its last exchanges.
     3. Growth is limited to 1.1 x own *after* 1 and 2. If it were limited before, two nodes that take over each other's

@@ -138,7 +138,7 @@ class Mixer:
         momentum: float32[dim], sent along for these blocks. bits: per parameter, 3, 4 or 8, for the lattice codec.
         skip_in_flight: leave out blocks whose answer is awaited. Otherwise the same difference is halved several times,
         and swarms diverge at a round trip of two exchange periods. Leaving them out costs nothing below one period, and
-        at most 0.45 point of accuracy up to two (analysis/exchange_convergence.py).
+        little accuracy up to two.
         """
         self._survey(x)
         # At least 0: a checkpoint writes a large array some exchanges later than their count.

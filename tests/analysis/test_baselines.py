@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from baselines.methods import METHODS, PERIODIC, method_of
 from baselines.noloco import partner_of
-from baselines.packing import INT8, SIGNS, TOP, Packing
-from baselines.ring import ring_mean
+from baselines.packing import INT4, INT8, SIGNS, TOP, Packing
+from baselines.ring import packed_mean, ring_mean
 from baselines.runner import run
 from baselines.swarm import BaselineSwarm, Life, Node
 from baselines.task import Learner, Task, task_of
@@ -157,7 +157,15 @@ def test_averaging_after_every_step_keeps_all_the_same(digits: Task) -> None:
     assert (models(swarm) == swarm.nodes[0].learner.x).all()
 
 
-@pytest.mark.parametrize("method", [name for name in EVERY_STEP if not name.startswith("noloco")])
+def test_a_mean_in_four_bits_is_the_same_for_all_and_rounded_twice() -> None:
+    vectors = np.random.default_rng(1).uniform(-7, 7, (5, 3_001)).astype(np.float32)
+    expected = vectors.mean(0)
+    swarm_of_quadratics(5).play(lambda node: packed_mean(node, vectors[node.number], INT4))
+    assert (vectors == vectors[0]).all() and np.abs(vectors - expected).max() <= 2 * 0.5
+
+
+# Outer momentum and rounded means move the mean of the models.
+@pytest.mark.parametrize("method", sorted({*EVERY_STEP} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
 def test_exchanges_bring_models_together_and_leave_their_mean(method: str) -> None:
     """However late answers are, and however unequal the nodes. All models are set apart before the first step."""
     swarm = swarm_of_quadratics(5, dim=600, steps=200, conditions=PRESETS["wan"])
@@ -262,5 +270,5 @@ def test_the_table_has_a_row_for_each_method(
     assert none.startswith("none") and ring.startswith("allreduce")
     assert [row["method"] for row in json.loads(last)["rows"]] == list(METHODS)
     monkeypatch.setattr(sys, "argv", ["compare.py", str(spec), "--methods", "allreduse"])
-    with pytest.raises(SystemExit, match="method 'allreduse'"):
+    with pytest.raises(SpecError, match="method 'allreduse'"):
         compare_methods.main()

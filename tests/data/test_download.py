@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip.data.download import PAUSES_S, download
+from gossip.data.download import PAUSES_S, Part, download
 from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
 
@@ -188,6 +188,13 @@ def test_a_server_that_stays_busy_is_given_up(server: Server, fetch: Fetching) -
     server.answers = [send(b"", 503, Retry_After="3600")]
     with pytest.raises(DataError, match="503 Service Unavailable for 3600 s"):
         fetch(server.url)
+
+
+def test_two_downloads_that_fail_at_once_leave_no_folder(tmp_path: Path) -> None:
+    parts = [Part(tmp_path / "cache" / name) for name in ("a.part", "b.part")]
+    for part in parts:
+        part.close()
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_server_that_is_not_there_costs_no_pause(server: Server, fetch: Fetching, nobody: str) -> None:

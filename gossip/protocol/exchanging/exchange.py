@@ -197,8 +197,8 @@ class Exchanges:
         exchange_id = self._next_id
         self._next_id += 1
         # Blocks whose answer is awaited are not offered again once a round trip takes longer than the time between two
-        # exchanges. Without this rule four nodes that offer everything every 4 steps end at 15 % accuracy instead of 96
-        # when an answer takes 8 steps (analysis/exchange_convergence.py). With shorter round trips it changes nothing.
+        # exchanges. Without this rule four nodes that offer everything every 4 steps diverge when an answer takes
+        # 8 steps. With shorter round trips it changes nothing.
         skip_in_flight = self.round_trip_s > every_s or any(
             not begun.given_up and now - begun.began_at > every_s for begun in self._begun.values()
         )

@@ -1,0 +1,124 @@
+"""The documents agree with the raw rows, and the runner tunes, resumes and notices changed code."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import run
+from benchmarks import catalog, documents, rows
+from benchmarks.benchmark import TUNING_SEED, Benchmark, Column
+
+from gossip.errors import DataError
+
+EACH = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
+
+
+@pytest.mark.parametrize("path", documents.DOCUMENTS, ids=lambda path: path.name)
+def test_a_document_agrees_with_the_rows(path: Path) -> None:
+    text = path.read_text(encoding="utf-8")
+    assert text == documents.generated(path), "run `python analysis/run.py`"
+    blocks = {name for _, name, _ in documents.BLOCK.findall(text)}
+    assert blocks == ({"headlines"} if path.name == "README.md" else set(catalog.BENCHMARKS))
+
+
+@EACH
+def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> None:
+    kept = rows.read(table.name)
+    for case in table.cases():
+        assert sorted(row.seed for row in table.runs_of(case, kept)) == list(table.seeds), case
+    assert all(re.fullmatch("[0-9a-f]{8}", row.commit) for row in kept)
+    assert table.module in {path.stem for path in rows.files_of(table.code)}
+
+
+@pytest.mark.slow
+@EACH
+def test_a_module_takes_the_arguments_of_its_table(table: Benchmark) -> None:
+    pytest.importorskip("peft")
+    signature = inspect.signature(__import__(table.module).figures)
+    assert all(signature.bind(seed=1, **case) for case in table.cases())
+
+
+@pytest.fixture
+def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
+    """Measured. Its accuracy is the seed, less the doublings between the rate and the best one."""
+
+    def figures(seed: int, rate: float, best: float) -> dict[str, float]:
+        return {"accuracy": seed - abs(math.log2(rate / best))}
+
+    monkeypatch.setitem(sys.modules, "toy", SimpleNamespace(figures=figures))
+    monkeypatch.setattr(run, "pool", lambda _: ThreadPoolExecutor(1))
+    for name in ("CHECKOUT", "FOLDER"):
+        monkeypatch.setattr(rows, name, tmp_path)
+    (tmp_path / "toy.py").write_text("RANK = 3")
+    lines = {"high": {"best": 8}, "low": {"best": 0.25}}
+    columns = {"all": Column({"rate": 1}), "some": Column({"rate": 1, "best": 8}, has_range=False)}
+    made = Benchmark(name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes="rate")
+    run.measure(made, made.stale_cases())
+    return made
+
+
+def test_the_rate_is_tuned_on_a_seed_that_is_not_reported(toy: Benchmark) -> None:
+    tried = [row.tuned["rate"] for row in rows.read("toy") if (row.seed, row.case["best"]) == (TUNING_SEED, 8)]
+    assert sorted(tried) == [0.5, 1, 2, 4, 8, 16]
+    assert "| high | 42.0 (41.0 to 43.0) | 42.0 |\n| low | 42.0 (41.0 to 43.0) |  |" in documents.table(toy)
+
+
+@pytest.mark.parametrize(
+    ("code", "stale"), [('"""Why."""\nRANK = (3)  # why\ndef main(): pass', 0), ("RANK = 4", 2), ("RANK = '3'", 2)]
+)
+def test_only_changed_code_makes_a_table_stale(toy: Benchmark, tmp_path: Path, code: str, stale: int) -> None:
+    (tmp_path / "toy.py").write_text(code)
+    rows._code_of.cache_clear()
+    assert len(toy.stale_cases()) == stale
+
+
+def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:
+    whole = rows.read("toy")
+    rows.write("toy", [row for row in whole if (row.seed, row.case["best"]) != (42, 8)])
+    assert toy.stale_cases() == [{"best": 8, "rate": 1}]
+    run.measure(toy, toy.stale_cases())
+    assert rows.read("toy") == whole
+
+
+def test_a_repetition_exposes_edited_rows(toy: Benchmark) -> None:
+    assert run.repeat([toy], 6)
+    rows.write("toy", [msgspec.structs.replace(row, figures={"accuracy": row.seed + 3}) for row in rows.read("toy")])
+    assert not run.repeat([toy], 6)
+
+
+def test_code_that_has_moved_and_damaged_rows_are_errors(toy: Benchmark, tmp_path: Path) -> None:
+    (tmp_path / "toy.py").replace(tmp_path / "toy.jsonl")
+    with pytest.raises(DataError, match="expected measured code"):
+        toy.stale_cases()
+    with pytest.raises(DataError, match=r"toy\.jsonl: expected a row"):
+        rows.read("toy")
+
+
+@pytest.mark.not_under_wine("has no git")
+def test_uncommitted_code_is_marked_but_new_rows_are_not(toy: Benchmark, tmp_path: Path) -> None:
+    assert rows.commit_of(toy.code) == "unknown"
+    for words in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit --no-gpg-sign -m first"):
+        subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+    for name, is_dirty in (("toy.jsonl", False), ("toy.py", True)):
+        (tmp_path / name).write_text("1")
+        assert rows.commit_of(toy.code).endswith("-dirty") is is_dirty
+
+
+def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
+    def row(nodes: int, seconds: float, accuracy: float) -> rows.Row:
+        case, figures = {"nodes": nodes, "samples": seconds}, {"seconds": seconds, "accuracy": accuracy}
+        return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", commit="", code="", machine="")
+
+    alone = [row(1, 40, 60), row(1, 10, 40)]
+    assert catalog.sooner(row(8, 5, 50), alone) == pytest.approx(4)
+    with pytest.raises(ValueError, match="outside"):
+        catalog.sooner(row(8, 5, 61), alone)
