@@ -77,7 +77,7 @@ def unpacked(release: str, folder: Path) -> Iterator[None]:
             if path.suffix in TEXT_SUFFIXES:
                 content = content.decode().replace(FOLDER, str(folder)).replace(PORT, port).encode()
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.touch(0o600)  # gossip refuses keys that others can read
             path.write_bytes(content)
+            path.chmod(0o600)  # gossip refuses keys that others can read
         with working_in(folder):
             yield

@@ -7,6 +7,7 @@ covers the wire protocol.
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +25,8 @@ def files(release: str, tmp_path: Path) -> Iterator[None]:
         pytest.skip("needs POSIX: the paths in the stored files")
     with unpacked(release, tmp_path):
         yield
+    for chunks in list(tmp_path.rglob("chunks")):  # hundreds of tiny files, which are slow to delete once on the disk
+        shutil.rmtree(chunks)
 
 
 @pytest.fixture

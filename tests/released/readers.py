@@ -201,9 +201,10 @@ def identity() -> Any:
     from gossip.identity.person import identity_file, read_person
 
     stored = read_person()
-    identity_file().unlink()
+    kept = identity_file().rename("identity.kept")
     output("identity", "--restore", stdin=stored.phrase)
     secrets = [person.node_secret(b"swarm id", 1) for person in (stored, read_person())]
+    kept.replace(identity_file())
     return {"name": stored.name, "phrase": stored.phrase, "node_secrets": secrets}
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.released import readers
-from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents
+from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents, unpacked
 from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
@@ -30,8 +32,15 @@ def cases() -> list[Any]:
     ]
 
 
-@pytest.mark.usefixtures("files")
-@pytest.mark.parametrize(("release", "question"), cases())
+@pytest.fixture(scope="module")
+def release(request: pytest.FixtureRequest) -> Iterator[str]:
+    """All questions to one release share a copy of its files."""
+    with tempfile.TemporaryDirectory() as folder, unpacked(request.param, Path(folder).resolve()):
+        yield request.param
+
+
+@pytest.mark.posix("the paths in the stored files")
+@pytest.mark.parametrize(("release", "question"), cases(), indirect=["release"], scope="module")
 def test_a_file_reads_as_it_did(release: str, question: str) -> None:
     if package := PACKAGE_BY_READER.get(question.split()[0]):
         pytest.importorskip(package)
@@ -57,6 +66,8 @@ def test_no_stored_file_names_a_folder_or_port_of_its_machine(release: str) -> N
 
 def test_the_folder_stays_small_even_when_unpacked() -> None:
     """Every clone carries it."""
-    paths = [path for path in Path(__file__).parent.rglob("*") if path.is_file() and path.suffix != ".pyc"]
-    unpacked = sum(len(content) for release in RELEASES for content in contents(release).values())
-    assert sum(path.stat().st_size for path in paths) + unpacked < BYTES_MAX
+    paths = [
+        path for path in Path(__file__).parent.rglob("*") if path.is_file() and path.suffix not in (".pyc", ".zip")
+    ]
+    archived = sum(len(content) for release in RELEASES for content in contents(release).values())
+    assert sum(path.stat().st_size for path in paths) + archived < BYTES_MAX
