@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import tempfile
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.released import readers
-from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents, unpacked
+from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents, unpacked, working_in
 from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
@@ -33,19 +34,24 @@ def cases() -> list[Any]:
 
 
 @pytest.fixture(scope="module")
-def release(request: pytest.FixtureRequest) -> Iterator[str]:
-    """All questions to one release share a copy of its files."""
-    with tempfile.TemporaryDirectory() as folder, unpacked(request.param, Path(folder).resolve()):
-        yield request.param
+def copies() -> Iterator[Path]:
+    """A folder with one copy of each release's files, which all questions share."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory())).resolve()
+        for release in RELEASES:
+            stack.enter_context(unpacked(release, folder / release))
+        yield folder
 
 
 @pytest.mark.posix("the paths in the stored files")
-@pytest.mark.parametrize(("release", "question"), cases(), indirect=["release"], scope="module")
-def test_a_file_reads_as_it_did(release: str, question: str) -> None:
+@pytest.mark.parametrize(("release", "question"), cases())
+def test_a_file_reads_as_it_did(copies: Path, release: str, question: str) -> None:
     if package := PACKAGE_BY_READER.get(question.split()[0]):
         pytest.importorskip(package)
+    with working_in(copies / release):
+        found = readers.answer(question)
     tolerance = TOLERANCE if question.startswith(COMPUTED) else 0.0
-    changes = sorted(set(changed_values(answers(release)[question], readers.answer(question), tolerance)) - INTENDED)
+    changes = sorted(set(changed_values(answers(release)[question], found, tolerance)) - INTENDED)
     assert not changes, "\n".join(changes)
 
 
