@@ -103,12 +103,13 @@ def figure(by_world: dict[str, list[Row]]) -> Figure:
         panel.set_title(textwrap.fill(world, 60))
         panel.set_xlabel("MB sent per node")
     panels[0].set_ylabel("test accuracy, mean of all nodes, %")
-    panels[0].legend(loc="lower right")
+    panels[0].legend(loc="center right")
     return picture
 
 
 def _draw(panel: Axes, rows: Sequence[Row]) -> None:
     panel.set_xscale("log")
+    panel.xaxis.set_major_formatter("{x:g}")
     alone = [100 * row["accuracy_mean"] for row in rows if row["method"] == "none"]
     reached = [100 * row["accuracy_mean"] for row in rows if row["method"] != "none"]
     for number, (family, label) in enumerate(FAMILIES.items()):
@@ -119,7 +120,7 @@ def _draw(panel: Axes, rows: Sequence[Row]) -> None:
         )
         if own:
             megabytes, accuracies = zip(*own, strict=True)
-            width = 2.4 if family == "gossip" else 1.2
+            width = 2.4 if label == "gossip" else 1.2
             panel.plot(megabytes, accuracies, marker="o", color=f"C{number}", linewidth=width, label=label)
     low, high = min(reached), max(reached)
     if alone and alone[0] > low - (high - low):

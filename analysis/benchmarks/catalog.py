@@ -99,6 +99,7 @@ CONDITIONS = Benchmark(
             "a fifth of the nodes replaced": {"replaced": 0.2},
             "speeds ten times apart": {"speed_spread": 10},
             "a message takes 16 steps": {"delay_steps": 16},
+            "the same at half the learning rate": {"delay_steps": 16, "rate": 0.05},
             "1,600 steps": {"steps": 1600},
             "1,600 steps of 4-bit local SGD, H = 16": {"steps": 1600, "method": "local-sgd4-H16"},
             "1,600 steps of all-reduce": {"steps": 1600, "method": "allreduce"},
@@ -119,6 +120,7 @@ SPEEDUP = Benchmark(
             ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.01),
             ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.01),
             ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.01),
+            ("4-bit local SGD, H = 10, 8 on `home`", "local-sgd4-H10", 8, "home", 240, 0.02),
             ("4-bit local SGD, H = 32, 8 on `home`", "local-sgd4-H32", 8, "home", 240, 0.02),
             ("all-reduce, 8 with free communication", "allreduce-free", 8, "lan", 240, 0.04),
         )
@@ -226,11 +228,10 @@ LARGE = Benchmark(
     module="fine_tune",
     code=SWARM + TORCH + ROUNDS + scripts("bench/fine_tune*"),
     live_method="gossip",
-    tunes="rate",
     heading="method",
     lines={
         "before training": {"method": "untrained"},
-        "the first member alone": {"method": "alone", "rate": 5e-5},
+        "the first member alone": {"method": "alone", "rate": 1e-4},
         "gossip": {"method": "gossip", "rate": 2e-4},
         "local SGD, 4 bits": {"method": "local", "rate": 2e-4, "megabytes": 85},
         "DiLoCo, 4 bits": {"method": "diloco", "rate": 1e-4, "megabytes": 85},

@@ -17,7 +17,7 @@ from matplotlib import pyplot
 
 import gossip
 
-sys.path.append("..")
+sys.path.insert(0, "..")
 from benchmarks.documents import plot
 from time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
@@ -162,5 +162,5 @@ panel.set(xlabel="MB sent by each node", ylabel=f"times sooner, {nodes} nodes", 
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the first two megabytes buy most of the speed-up, and five times as many buy a little more. Each
+# **What to see:** at 0.3 mbit/s the swarm is no faster than one node, and above 3 mbit/s it gains little more. Each
 # point is from two seeds, and uncertain by about a tenth. `upload` sets the price that a node is willing to pay.

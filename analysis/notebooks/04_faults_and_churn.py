@@ -74,7 +74,7 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** grey is the fault-free run, dashed lines are worst nodes. No fault stops the swarm, and each run ends
 # within a few points of that run. With a fifth of the messages lost it is behind from early on. While the network
-# is cut (shaded) it falls behind, and catches up soon after the halves have found each other again.
+# is cut (shaded) both halves keep training, and the run ends as accurate as the fault-free one.
 
 # %% [markdown]
 # ## Lost messages
@@ -96,4 +96,4 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** an exchange is two messages, so more of them fail than messages are lost. Where two exchanges in
-# three fail the worst node is some points behind. Where five in six fail the swarm hardly holds together.
+# three fail the worst node is some points behind. Where five in six fail the swarm still learns.
