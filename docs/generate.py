@@ -117,7 +117,7 @@ def keys() -> Iterator[str]:
         docstring, kinds = inspect.getdoc(section) or "", get_type_hints(section, include_extras=True)
         yield f"## [{name}]"
         yield docstring.partition("\n\n")[0]
-        yield key_table(docstring, kinds, defaults_of(section(), kinds))
+        yield key_table(docstring, kinds, defaults_of(section(), kinds), f"{name}.")
     yield "## Layers"
     yield "`model.layers` is a list of these. There are also [presets](../models.md)."
     yield fenced((inspect.getdoc(layers) or "").rpartition("\n\n")[2])
@@ -127,13 +127,13 @@ def defaults_of(section: msgspec.Struct, names: Iterable[str]) -> dict[str, str]
     return {name: f"`{json.dumps(getattr(section, name))}`" for name in names}
 
 
-def key_table(docstring: str, kinds: Mapping[str, Any], defaults: Mapping[str, str]) -> str:
+def key_table(docstring: str, kinds: Mapping[str, Any], defaults: Mapping[str, str], prefix: str = "") -> str:
     """Raises ValueError unless the docstring has a line `key: meaning` for exactly these keys."""
     meanings = dict(re.findall(r"^([a-z0-9_]+): (.*(?:\n +.*)*)", docstring, re.MULTILINE))
     if unmatched := meanings.keys() ^ kinds.keys():
         raise ValueError(f"gossip/spec/sections.py: keys and docstring differ in {', '.join(sorted(unmatched))}")
     rows = [
-        (f"`{key}`", defaults[key], prose(meanings[key]), prose(kind.__metadata__[-1].description))
+        (f"`{prefix}{key}`", defaults[key], prose(meanings[key]), prose(kind.__metadata__[-1].description))
         for key, kind in kinds.items()
     ]
     return table(("key", "default", "meaning", "value"), rows)

@@ -7,9 +7,9 @@ import statistics
 from collections.abc import Sequence
 
 import numpy as np
+
 from benchmarks.benchmark import TUNING_SEED, Benchmark, Column
 from benchmarks.rows import Row
-
 from gossip.sim.bad_members import ATTACKS
 
 

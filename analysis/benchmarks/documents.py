@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import frontier
+from script import markdown
+
 from benchmarks import rows
 from benchmarks.benchmark import Benchmark
 from benchmarks.catalog import BENCHMARKS, BYTES, CLASSES, LARGE, PRETRAINED, SPEEDUP
-from script import markdown
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -62,7 +63,8 @@ def headlines() -> str:
         return summary([pooled - max(others) for line in cells for pooled, *others in zip(*line, strict=False)])
 
     def sooner(line: str) -> str:
-        return cell(SPEEDUP, f"{line}, 240,000", "times sooner, computed")
+        accuracy = summary(values(SPEEDUP, f"{line}, 240,000", "accuracy, %"), ".0f", has_range=False)
+        return f"{cell(SPEEDUP, f'{line}, 240,000', 'times sooner, computed')} at {accuracy} %"
 
     def photos(column: str) -> str:
         return cell(PRETRAINED, "`dinov2-small`", column, " %")
@@ -70,19 +72,19 @@ def headlines() -> str:
     found = {
         "Non-IID MNIST, 8 nodes; simulated": (
             sent("gossip, default settings"),
-            f"4-bit local SGD: {sent('local SGD, 4 bits, H = 16')}; all-reduce: {sent('all-reduce, float32')}",
+            f"4-bit DiLoCo: {sent('DiLoCo, 4 bits, H = 16')}; all-reduce: {sent('all-reduce, float32')}",
         ),
-        "Non-IID CIFAR-10, points below pooled data in all five settings; simulated": (
+        "Non-IID CIFAR-10, points below pooled data, over five settings on a LAN; simulated": (
             gap("gossip"),
             f"the better of FedAvg and SCAFFOLD at equal bytes: {gap('FedAvg', 'SCAFFOLD')}",
         ),
-        "Speed-up of 8 nodes; computed from simulations": (
+        "Speed-up of 8 nodes to an accuracy, LeNet on CIFAR-10; computed from simulations": (
             f"LAN: {sooner('gossip, 8 on `lan`')}; homes: {sooner('gossip, 8 on `home`')}",
             f"ideal all-reduce: {sooner('all-reduce, 8 with free communication')}",
         ),
-        "Photos of 102 classes on 10 members; simulated": (
+        "Photos of 102 classes on 10 members, frozen DINOv2; simulated": (
             photos("10 members"),
-            f"pooled: {photos('logistic regression')}",
+            f"pooled logistic regression: {photos('logistic regression')}",
         ),
         "Loss of distilgpt2, 2 members at 10 mbit/s; live": (
             cell(LARGE, "gossip", "loss"),
