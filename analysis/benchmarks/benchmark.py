@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -69,6 +70,7 @@ class Benchmark:
     def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
         origin = {"commit": rows.commit_of(self.code), "code": self.fingerprint(), "machine": rows.machine()}
         found = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
+        gc.collect()  # reference cycles hold whole models
         figures = {name: float(f"{value:.6g}") for name, value in found.items()}
         return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.kind_of(case), **origin)
 

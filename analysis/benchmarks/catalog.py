@@ -204,7 +204,7 @@ SCALE = Benchmark(
     module="scale_law",
     code=packages("protocol", "sim") + scripts("scale_law"),
     heading="nodes",
-    lines={f"{nodes:,}": {"nodes": nodes} for nodes in (10, 100, 1000)},
+    lines={f"{nodes:,}": {"nodes": nodes} for nodes in (10, 100, 300)},
     columns={
         "control bytes per node and second": Column({}, "control_bytes_per_s", ",.0f"),
         "seconds until 99 % know of a crash": Column({}, "crash_known_s"),

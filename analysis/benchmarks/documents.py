@@ -86,9 +86,10 @@ def headlines() -> str:
             photos("10 members"),
             f"pooled logistic regression: {photos('logistic regression')}",
         ),
-        "Loss of distilgpt2, 2 members at 10 mbit/s; live": (
+        "Loss of distilgpt2, 2 members at 10 mbit/s; live, the others simulated": (
             cell(LARGE, "gossip", "loss"),
-            f"alone: {cell(LARGE, 'the first member alone', 'loss')}; pooled: {cell(LARGE, 'pooled texts', 'loss')}",
+            f"alone: {cell(LARGE, 'the first member alone', 'loss')}; "
+            f"4-bit local SGD: {cell(LARGE, 'local SGD, 4 bits', 'loss')}",
         ),
     }
     return markdown(["median (range), three seeds", "gossip", "compared with"], [(k, *v) for k, v in found.items()])
