@@ -1,48 +1,107 @@
-"""What several commands share: options such as --meet, durations, a port to listen on, and compiling kernels."""
+"""What several commands share: how options are declared, common options, a port to listen on, and compiling kernels."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from gossip.errors import NetworkError, SpecError
 
 if TYPE_CHECKING:
     import socket
 
-sample = click.option(
-    "--sample",
-    "changes",
-    default="",
-    metavar="PART",
-    callback=lambda context, option, text: _sampled(text),
-    help=(
-        'Train on a part of the data: "10%", or a number of samples such as 2000. Each class keeps its share; the '
-        "seed decides which samples. Overrides data.sample in the file."
-    ),
-)
-meet = click.option(
-    "--meet",
-    multiple=True,
-    metavar="HOST[:PORT]",
-    callback=lambda context, option, texts: _meeting_points(texts),
-    help=(
-        "Meeting point through which others reach this node behind a router: a machine that runs gossip meet. Up to "
-        '3, or "none".  [default: those that the ticket names; port 7701]'
-    ),
-)
-open_port = click.option(
-    "--open-port/--no-open-port",
-    default=None,
-    help="Ask the router to forward a port to this node while it runs (PCP, NAT-PMP or UPnP).  [default: no]",
-)
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+PATH = click.Path(path_type=Path)
+FILE = click.Path(path_type=Path, dir_okay=False)
+FOLDER = click.Path(path_type=Path, file_okay=False)
+
+
+def option(
+    usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **more: Any
+) -> Decorator:
+    """A `click.option`, declared as --help shows it: "--join TICKET". A default is shown unless it is empty or 0.
+
+    name: of the command's parameter, if not the option's own. read: checks and converts the value, unless that is None
+    or an empty default; its SpecError becomes a usage error.
+    """
+
+    def callback(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
+        is_left_out = value in (None, ()) or value == parameter.default == ""
+        try:
+            return value if read is None or is_left_out else read(value)
+        except SpecError as error:
+            raise click.BadParameter(str(error)) from error
+
+    word, _, metavar = usage.partition(" ")
+    settings: dict[str, Any] = {
+        "metavar": metavar or None,
+        "callback": callback,
+        "show_default": bool(more.get("default")),
+    }
+    return click.option(*filter(None, (word, name)), help=help, **settings | more)
+
+
+def text_option(usage: str, help: str, **more: Any) -> Decorator:
+    """An option that is "" unless it is given."""
+    return option(usage, help, default="", **more)
+
+
+def flag(usage: str, help: str, **more: Any) -> Decorator:
+    return option(usage, help, is_flag=True, **more)
+
+
+def json_flag(help: str) -> Decorator:
+    """--json. The command gets no parameter for it: see `output.print_json` and `output.wants_json`."""
+    return flag("--json", help, expose_value=False, callback=lambda context, _, on: context.meta.update(as_json=on))
+
+
+def is_given(name: str) -> bool:
+    """Whether this parameter of the running command was typed, and is not just its default."""
+    return click.get_current_context().get_parameter_source(name) == ParameterSource.COMMANDLINE
+
+
+# Readers import gossip.spec only when they are called, so that --help is instant. They raise SpecError.
+
+
+def seconds(text: str) -> float:
+    from gossip.spec.units import seconds_of
+
+    return seconds_of(text)
+
+
+def bytes_per_s(text: str) -> float:
+    from gossip.spec.units import bytes_per_s_of
+
+    return bytes_per_s_of(text)
+
+
+def fraction(text: str) -> float:
+    from gossip.spec.units import share_of
+
+    return share_of(text)
+
+
+def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
+    """A reader that only checks the text, and keeps it as it was typed."""
+
+    def check(text: str) -> str:
+        reader(text)
+        return text
+
+    return check
+
+
+def part(text: str) -> str | int:
+    """The option's text as a value of data.sample: an int where it is a number of samples, else the text."""
+    return int(text) if text.isascii() and text.isdigit() else text
 
 
 def _meeting_points(texts: tuple[str, ...]) -> tuple[str, ...]:
-    if not texts:
-        return ()
     from gossip.spec.addresses import typed_meeting_points
 
     if not (points := typed_meeting_points(texts)):
@@ -50,14 +109,29 @@ def _meeting_points(texts: tuple[str, ...]) -> tuple[str, ...]:
     return points
 
 
-def _sampled(text: str) -> dict[str, Any]:
-    """What the option changes in the experiment, for `spec.load`."""
-    return {"data.sample": part(text)} if text else {}
-
-
-def part(text: str) -> str | int:
-    """The option's text as a value of data.sample: an int where it is a number of samples, else the text."""
-    return int(text) if text.isascii() and text.isdigit() else text
+as_json = json_flag("Print the result as one JSON object on the last line.")
+data_dir = text_option("--data-dir", "Folder that holds the data files.")
+run_dir = option("--run-dir", "Folder for the run.  [default: runs/NAME]", type=PATH)
+join = text_option("--join TICKET", "Ticket of the swarm to join, or - for standard input.", name="ticket")
+sample = text_option(
+    "--sample PART",
+    'Train on a part of the data: "10%", or a number of samples such as 2000. Each class keeps its share; the '
+    "seed decides which samples. Overrides data.sample in the file.",
+    name="changes",  # to the experiment, for `spec.load`
+    callback=lambda context, option, text: {"data.sample": part(text)} if text else {},
+)
+meet = option(
+    "--meet HOST[:PORT]",
+    "Meeting point through which others reach this node behind a router: a machine that runs gossip meet. Up to "
+    '3, or "none".  [default: those that the ticket names; port 7701]',
+    multiple=True,
+    callback=lambda context, option, texts: _meeting_points(texts) if texts else (),
+)
+open_port = option(
+    "--open-port/--no-open-port",
+    "Ask the router to forward a port to this node while it runs (PCP, NAT-PMP or UPnP).  [default: no]",
+    default=None,
+)
 
 
 def read_with(reader: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:

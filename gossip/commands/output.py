@@ -1,0 +1,76 @@
+"""How commands print: lines for people, the result for --json, and progress on standard error."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import click
+
+from gossip.ui.streams import printable
+
+LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal for a bar
+
+
+def say(*lines: str, err: bool = False) -> None:
+    """Print the lines that are not empty. They may quote peers and files, so control characters are replaced."""
+    for line in filter(None, lines):
+        click.echo(printable(line), err=err)
+
+
+def wants_json() -> bool:
+    """Whether the command that runs in this thread was given --json."""
+    context = click.get_current_context(silent=True)
+    return context is not None and context.meta.get("as_json", False)
+
+
+def print_json(result: Any) -> None:
+    """Print the result as one line of JSON, if the command was given --json."""
+    from gossip.observe import strict_json
+
+    if wants_json():
+        click.echo(strict_json(result))
+
+
+@contextlib.contextmanager
+def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]]:
+    """Show progress on standard error: a bar that appears with the first report and is gone at the end, or lines.
+
+    Yields the function to report to: report(done, total, detail="").
+    """
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
+    console = Console(stderr=True)
+    if not console.is_interactive:
+        yield progress_lines(doing, err=True)
+        return
+    columns = (doing, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.description}")
+    bar = Progress(*columns, console=console, transient=True)
+    task = bar.add_task("", total=None)
+
+    def report(done: int, total: int, detail: str = "") -> None:
+        bar.update(task, completed=done, total=total, description=detail)
+        if not bar.live.is_started:
+            bar.start()  # not earlier: a download may come first, with a bar of its own
+            console.show_cursor()  # Ctrl-C ends the process at once, which would leave the cursor hidden
+
+    try:
+        yield report
+    finally:
+        bar.stop()
+
+
+def progress_lines(doing: str = "preparing your data", *, err: bool = False) -> Callable[..., None]:
+    """As `progress`, but always in lines: for a log, or a console that is open already."""
+    printed_at = time.perf_counter()
+
+    def report(done: int, total: int, detail: str = "") -> None:
+        nonlocal printed_at
+        if time.perf_counter() - printed_at >= LINE_EVERY_S:
+            printed_at = time.perf_counter()
+            click.echo(f"{doing}: {done:,} of {total:,}  {detail}".rstrip(), err=err)
+
+    return report
