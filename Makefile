@@ -19,10 +19,10 @@ PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-comp
 # pip uses one core. On another one the kernels, which need only Numba, are compiled until it is done; gossip demo goes on.
 KERNELS = from gossip.kernels import compiling, step; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
-# One worker more than there are cores, since tests with real processes wait for half of their time. Tests that share an
-# expensive fixture (xdist_group) go to the same worker. They start in the order that tests/conftest.py gives them.
-SLOW := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --dist loadgroup --no-loadscope-reorder \
-	-rs --durations=12 --durations-min=30
+# One worker more than there are cores, since tests with real processes wait for half of their time.
+WORKERS := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+# Tests that share an expensive fixture (xdist_group) go to the same worker. They start in the order of tests/conftest.py.
+SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rs --durations=12 --durations-min=30
 
 # Evaluated only when .venv has to be made: empty if a tool is missing or Python is too old.
 READY = $(shell command -v git >/dev/null && \
@@ -40,11 +40,12 @@ install: $(RUNTIME)
 install-tests: $(ANALYSIS) $(TORCH)
 
 # Kernels that have changed are compiled here once; each worker of pytest would compile them for itself.
+# tests/torch has only slow tests, and importing it takes as long as importing all others.
 test: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	@$(BIN)/gossip warmup >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
-	$(PYTEST) -n auto --dist worksteal
+	$(PYTEST) $(WORKERS) --dist worksteal --ignore tests/torch
 
 check: install-tests docs
 	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"

@@ -119,3 +119,10 @@ def test_nothing_is_installed_twice(tmp_path: Path) -> None:
     assert demo.stdout.splitlines() == [".venv/bin/gossip demo"], demo
     changed = make(tmp_path, "--dry-run", "demo", "--what-if=requirements.txt")
     assert "pip --disable-pip-version-check install" in changed.stdout
+
+
+def test_all_tests_with_pytorch_are_marked_slow() -> None:
+    """`make test` does not collect their folder, and `make check` runs only marked tests."""
+    files = sorted((ROOT / "tests" / "torch").rglob("test_*.py"))
+    assert files
+    assert not [path for path in files if not re.search(r"\npytestmark = .*mark\.slow", path.read_text("utf-8"))]
