@@ -3,6 +3,7 @@
     python analysis/run.py NAME ...     measure what is missing or older than the code; with --again, everything
     python analysis/run.py              only rewrite the documents from the rows
     python analysis/run.py --stale      list the tables that are older than the code which they measure
+    python analysis/run.py --confirm    after a refactoring: keep the stale cells that one seed reproduces exactly
     python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
 
 An interrupted benchmark keeps its finished cells. Live runs need an idle machine, and run one at a time.
@@ -25,14 +26,15 @@ from script import Argument, ArgumentParser, Option, line_of, main_of, pool, pro
 sys.path.append(str(Path(__file__).parent / "bench"))
 
 
-def measure(benchmark: Benchmark, cases: Sequence[Case]) -> None:
+def measure(benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False) -> None:
     """Replace the rows of these cases, and delete those of cases that the table no longer has."""
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
     live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
+    rows_of = benchmark.confirm if confirm else benchmark.measure
     for group, processes in (([case for case in cases if case not in live], 0), (live, 1)):
         workers = pool(processes)
         try:
-            for future in as_completed([workers.submit(benchmark.measure, case) for case in group]):
+            for future in as_completed([workers.submit(rows_of, case) for case in group]):
                 *_, last = new = future.result()
                 others = [case for case in benchmark.cases() if case != last.case]
                 rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in others] + new)
@@ -60,6 +62,7 @@ def main() -> None:
         __doc__,
         names=Argument([], ", ".join(BENCHMARKS), nargs="*", metavar="NAME"),
         again=Option(False, "also measure what is up to date"),
+        confirm=Option(False, "cells that differ, and live ones, are measured again"),
         stale=Option(False, "the exit status is 1 if there are any"),
         repeat=Option(None, "the exit status is 1 if one differs", type=int, metavar="ROWS"),
     )
@@ -77,8 +80,8 @@ def main() -> None:
         sys.exit(1 if stale else 0)
     if options.repeat:
         sys.exit(0 if repeat(chosen, options.repeat) else 1)
-    for benchmark in chosen if options.names else ():
-        measure(benchmark, benchmark.cases() if options.again else benchmark.stale_cases())
+    for benchmark in chosen if options.names or options.confirm else ():
+        measure(benchmark, benchmark.cases() if options.again else benchmark.stale_cases(), options.confirm)
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:
         path.write_text(documents.generated(path), encoding="utf-8", newline="\n")

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from benchmarks import rows
 from benchmarks.rows import Kind, Row
 
@@ -90,3 +92,14 @@ class Benchmark:
         while abs(best) < DOUBLINGS_MAX and (better := max(best, best - 1, best + 1, key=score)) != best:
             best = better
         return [*tried.values(), *(self.run(case, seed, tried[best].tuned) for seed in self.seeds)]
+
+    def confirm(self, case: Case) -> list[Row]:
+        """Like `measure`, but a simulated case keeps its rows if its first seed gives exactly the same figures."""
+        kept = [row for row in rows.read(self.name) if row.case == case]
+        reported = self.runs_of(case, kept)
+        if self.kind_of(case) == "simulated" and len(reported) == len(self.seeds):
+            first = min(reported, key=lambda row: row.seed)
+            again = self.run(case, first.seed, first.tuned)
+            if again.figures == first.figures:
+                return [replace(row, code=again.code, confirmed=again.commit) for row in kept]
+        return self.measure(case)

@@ -44,9 +44,12 @@ def cell(benchmark: Benchmark, line: str, column: str, unit: str = "") -> str:
 def table(benchmark: Benchmark) -> str:
     """The table, and a line about where it comes from."""
     kept = rows.read(benchmark.name)
-    kinds, commits, machines = (
-        " and ".join(sorted({getattr(row, name) for row in kept})) for name in ("kind", "commit", "machine")
+    kinds, commits, confirmed, machines = (
+        " and ".join(sorted({getattr(row, name) for row in kept} - {""}))
+        for name in ("kind", "commit", "confirmed", "machine")
     )
+    if confirmed:
+        commits += f", one seed reproduced exactly at {confirmed}"
     lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
     origin = f"{kinds}; seeds {', '.join(map(str, benchmark.seeds))}; commit {commits}; {machines}."
     command = f"`python analysis/run.py {benchmark.name}`"

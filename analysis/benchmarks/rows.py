@@ -23,7 +23,7 @@ FOLDER = CHECKOUT / "analysis" / "results"
 Kind = Literal["live", "simulated", "computed"]
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A line of results/NAME.jsonl."""
 
     case: dict[str, Any]  # the arguments that the table gives
@@ -32,8 +32,9 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     figures: dict[str, float]
     kind: Kind
     commit: str
-    code: str  # the fingerprint of the measured code
+    code: str  # the fingerprint of the measured code, or of the code that confirmed it
     machine: str
+    confirmed: str = ""  # a later commit, at which one seed of this case gave exactly the same figures
 
 
 def read(name: str) -> list[Row]:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 import re
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from dataclasses import replace
+from multiprocessing import get_context
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -35,7 +38,7 @@ def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> N
     kept = rows.read(table.name)
     for case in table.cases():
         assert sorted(row.seed for row in table.runs_of(case, kept)) == list(table.seeds), case
-    assert all(re.fullmatch("[0-9a-f]{8}", row.commit) for row in kept)
+    assert all(re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in kept)
     assert table.module in {path.stem for path in rows.files_of(table.code)}
 
 
@@ -81,11 +84,37 @@ def test_only_changed_code_makes_a_table_stale(toy: Benchmark, tmp_path: Path, c
     assert len(toy.stale_cases()) == stale
 
 
+@pytest.mark.parametrize(("kind", "confirmed"), [("simulated", {0.25}), ("live", set())])
+def test_only_an_exact_simulation_confirms_rows(
+    toy: Benchmark, tmp_path: Path, kind: rows.Kind, confirmed: set[float]
+) -> None:
+    def figures(seed: int, rate: float, best: float) -> dict[str, float]:
+        return {"accuracy": seed - abs(math.log2(rate / best)) + 0.001 * (best == 8)}
+
+    sys.modules["toy"].figures = figures
+    (tmp_path / "toy.py").write_text("RANK = 4")
+    rows._code_of.cache_clear()
+    run.measure(replace(toy, kind=kind), toy.stale_cases(), confirm=True)
+    kept = rows.read("toy")
+    assert not toy.stale_cases()
+    assert {row.case["best"] for row in kept if row.confirmed} == confirmed
+    assert documents.values(toy, "high", "all") == [41.001, 42.001, 43.001]
+    assert ("one seed reproduced" in documents.table(toy)) is bool(confirmed)
+
+
 def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:
     whole = rows.read("toy")
     rows.write("toy", [row for row in whole if (row.seed, row.case["best"]) != (42, 8)])
     assert toy.stale_cases() == [{"best": 8, "rate": 1}]
     run.measure(toy, toy.stale_cases())
+    assert rows.read("toy") == whole
+
+
+def test_a_dead_worker_ends_in_one_line_and_keeps_the_rows(toy: Benchmark, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = rows.read("toy")
+    monkeypatch.setattr(run, "pool", lambda _: ProcessPoolExecutor(1, get_context("spawn"), os._exit, (9,)))
+    with pytest.raises(SystemExit, match=r"^a worker process was killed .* run this again$"):
+        run.main_of(lambda: run.measure(toy, toy.cases()))
     assert rows.read("toy") == whole
 
 
