@@ -48,15 +48,7 @@ MOVED = {
     "gossip.deploy.ssh.run_transfer": "gossip.deploy.ssh.collecting",
     "gossip.deploy.verdict": "gossip.deploy.planning.verdict",
     "gossip.detach": "gossip.deploy.background",
-    "gossip.directory.app": "gossip.apps.directory.app",
-    "gossip.directory.choosing": "gossip.apps.directory.choosing",
-    "gossip.directory.client": "gossip.apps.directory.client",
-    "gossip.directory.contacts": "gossip.apps.directory.contacts",
-    "gossip.directory.entry": "gossip.apps.directory.entry",
-    "gossip.directory.page": "gossip.apps.directory.page",
-    "gossip.directory.publishing": "gossip.apps.directory.publishing",
     "gossip.directory.shelf": "gossip.apps.directory.store",
-    "gossip.directory.static": "gossip.apps.directory.static",
     "gossip.doctor": "gossip.deploy.doctor",
     "gossip.drawing": "gossip.ui.svg",
     "gossip.exporting": "gossip.models.onnx",
@@ -117,12 +109,8 @@ MOVED = {
     "gossip.owner": "gossip.identity.owner",
     "gossip.pictures": "gossip.ui.accuracy_plot",
     "gossip.pidfile": "gossip.runs.pidfile",
-    "gossip.places.attached": "gossip.process.attached",
-    "gossip.places.batch_systems": "gossip.process.batch_systems",
     "gossip.places.child_guard": "gossip.platforms.child_guard",
     "gossip.places.elsewhere": "gossip.process.remote_process",
-    "gossip.places.logout": "gossip.process.logout",
-    "gossip.places.processes": "gossip.process.processes",
     "gossip.places.refusal": "gossip.process.errors",
     "gossip.plan": "gossip.deploy.planning.estimate",
     "gossip.protocol.batch_size": "gossip.protocol.exchanging.batch_size",
@@ -136,16 +124,6 @@ MOVED = {
     "gossip.protocol.commands": "gossip.protocol.run_state.commands",
     "gossip.protocol.congestion": "gossip.protocol.exchanging.congestion",
     "gossip.protocol.contributions": "gossip.protocol.run_state.contributions",
-    "gossip.protocol.course.checkpoint_timing": "gossip.protocol.run_state.checkpoint_timing",
-    "gossip.protocol.course.clock": "gossip.protocol.run_state.clock",
-    "gossip.protocol.course.commands": "gossip.protocol.run_state.commands",
-    "gossip.protocol.course.contributions": "gossip.protocol.run_state.contributions",
-    "gossip.protocol.course.progress": "gossip.protocol.run_state.progress",
-    "gossip.protocol.course.scores": "gossip.protocol.run_state.scores",
-    "gossip.protocol.course.shown_work": "gossip.protocol.run_state.shown_work",
-    "gossip.protocol.course.speed": "gossip.protocol.run_state.speed",
-    "gossip.protocol.course.swarm_keys": "gossip.protocol.run_state.swarm_keys",
-    "gossip.protocol.course.vouching": "gossip.protocol.run_state.vouching",
     "gossip.protocol.cube": "gossip.protocol.ending.dimension_exchange",
     "gossip.protocol.dimension_exchange": "gossip.protocol.ending.dimension_exchange",
     "gossip.protocol.donating": "gossip.protocol.newcomers.donating",
@@ -194,17 +172,10 @@ MOVED = {
     "gossip.protocol.windows": "gossip.protocol.exchanging.congestion",
     "gossip.protocol.wire_events": "gossip.protocol.interface.wire_events",
     "gossip.queue.allocations": "gossip.process.batch_systems",
-    "gossip.queue.database": "gossip.apps.queue.database",
-    "gossip.queue.figures": "gossip.apps.queue.figures",
-    "gossip.queue.output": "gossip.apps.queue.output",
     "gossip.queue.over_ssh": "gossip.process.remote_process",
     "gossip.queue.places": "gossip.apps.queue.backends",
-    "gossip.queue.printed_losses": "gossip.apps.queue.printed_losses",
     "gossip.queue.processes": "gossip.process.processes",
-    "gossip.queue.scheduler": "gossip.apps.queue.scheduler",
     "gossip.queue.shell_there": "gossip.process.remote_process",
-    "gossip.queue.store": "gossip.apps.queue.store",
-    "gossip.queue.supervisor": "gossip.apps.queue.supervisor",
     "gossip.queue.unit": "gossip.deploy.systemd",
     "gossip.rate_picture": "gossip.ui.learning_rate_plot",
     "gossip.runs.child_guard": "gossip.platforms.child_guard",
@@ -224,21 +195,10 @@ MOVED = {
     "gossip.story": "gossip.history",
     "gossip.summary": "gossip.ui.summary",
     "gossip.swarmfile": "gossip.runs.swarmfile",
-    "gossip.sweep.early_stopping": "gossip.apps.sweep.early_stopping",
-    "gossip.sweep.folder": "gossip.apps.sweep.folder",
     "gossip.sweep.orders": "gossip.apps.sweep.sweep_file",
     "gossip.sweep.plan": "gossip.apps.sweep.trials",
-    "gossip.sweep.pool": "gossip.apps.sweep.pool",
-    "gossip.sweep.promote": "gossip.apps.sweep.promote",
-    "gossip.sweep.ranking": "gossip.apps.sweep.ranking",
-    "gossip.sweep.space": "gossip.apps.sweep.space",
     "gossip.sweep.standings": "gossip.apps.sweep.ranking",
     "gossip.sweep.stopping": "gossip.apps.sweep.early_stopping",
-    "gossip.sweep.sweep": "gossip.apps.sweep.sweep",
-    "gossip.sweep.sweep_file": "gossip.apps.sweep.sweep_file",
-    "gossip.sweep.trial": "gossip.apps.sweep.trial",
-    "gossip.sweep.trials": "gossip.apps.sweep.trials",
-    "gossip.sweep.worker": "gossip.apps.sweep.worker",
     "gossip.text": "gossip.util.text",
     "gossip.thanks.weighing": "gossip.thanks.weighting",
     "gossip.torch.dealing": "gossip.torch.sharding",
@@ -262,41 +222,31 @@ MOVED = {
     "gossip.training.work": "gossip.training.effect_stages",
     "gossip.unit": "gossip.deploy.systemd",
     "gossip.units": "gossip.spec.units",
-    "gossip.volunteer.console": "gossip.apps.volunteer.console",
-    "gossip.volunteer.dbus": "gossip.apps.volunteer.dbus",
     "gossip.volunteer.doing": "gossip.apps.volunteer.status",
     "gossip.volunteer.guest": "gossip.apps.volunteer.supervisor",
-    "gossip.volunteer.hours": "gossip.apps.volunteer.hours",
     "gossip.volunteer.manners": "gossip.apps.volunteer.pause_policy",
     "gossip.volunteer.modesty": "gossip.platforms.priority",
-    "gossip.volunteer.notice": "gossip.apps.volunteer.notice",
-    "gossip.volunteer.presence": "gossip.apps.volunteer.presence",
     "gossip.volunteer.reaching": "gossip.apps.volunteer.rendezvous",
-    "gossip.volunteer.settings": "gossip.apps.volunteer.settings",
     "gossip.volunteer.surroundings": "gossip.apps.volunteer.power_and_network",
-    "gossip.volunteer.traffic": "gossip.apps.volunteer.traffic",
     "gossip.volunteer.trainings": "gossip.apps.volunteer.runs",
-    "gossip.volunteer.wayland": "gossip.apps.volunteer.wayland",
     "gossip.volunteer.work": "gossip.apps.volunteer.node_process",
-    "gossip.volunteer.x11": "gossip.apps.volunteer.x11",
     "gossip.warmup": "gossip.training.warmup",
-    "gossip.web.access": "gossip.apps.board.access",
-    "gossip.web.app": "gossip.apps.board.app",
-    "gossip.web.bridges": "gossip.apps.board.bridges",
-    "gossip.web.buttons": "gossip.apps.board.buttons",
     "gossip.web.examining": "gossip.apps.board.mistakes",
-    "gossip.web.models": "gossip.apps.board.models",
-    "gossip.web.run_state": "gossip.apps.board.run_state",
     "gossip.web.saved_page": "gossip.apps.board.models",
-    "gossip.web.watch": "gossip.apps.board.watch",
     "gossip.wire": "gossip.net.wire",
     "gossip.workloads": "gossip.sim.workloads",
 }
 
-# Folders that no longer exist. Each is imported as an empty package, below which MOVED finds the modules.
-FORMER_PACKAGES = tuple(
-    f"gossip.{name}" for name in ("directory", "places", "protocol.course", "queue", "sweep", "volunteer", "web")
-)
+# Old package -> the one that has its modules now, except those in MOVED. The old one is imported as an empty package.
+MOVED_PACKAGES = {
+    "gossip.directory": "gossip.apps.directory",
+    "gossip.places": "gossip.process",
+    "gossip.protocol.course": "gossip.protocol.run_state",
+    "gossip.queue": "gossip.apps.queue",
+    "gossip.sweep": "gossip.apps.sweep",
+    "gossip.volunteer": "gossip.apps.volunteer",
+    "gossip.web": "gossip.apps.board",
+}
 
 # Classes and functions that were renamed as well: new module -> {old name: new name}.
 RENAMED = {
@@ -364,26 +314,36 @@ RENAMED = {
 }
 
 
+def _new_name(name: str) -> str:
+    """The present name of a module that has moved; "" for any other."""
+    package, _, module = name.rpartition(".")
+    if name in MOVED or package not in MOVED_PACKAGES:
+        return MOVED.get(name, "")
+    new = f"{MOVED_PACKAGES[package]}.{module}"
+    return new if importlib.util.find_spec(new) else ""
+
+
 class _OldNames:
-    """Import finder and loader for MOVED. Python asks it last, after it has found no file of that name."""
+    """Import finder and loader for old names. Python asks it last, after it has found no file of that name."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name in FORMER_PACKAGES:
+        if name in MOVED_PACKAGES:
             return ModuleSpec(name, None, is_package=True)
-        return ModuleSpec(name, cast("Loader", self)) if name in MOVED else None
+        return ModuleSpec(name, cast("Loader", self)) if _new_name(name) else None
 
     def get_code(self, name: str) -> CodeType | None:
         """For `python -m OLD_NAME`: a queue's scheduler that outlives an upgrade starts its jobs that way."""
-        return importlib.util.find_spec(MOVED[name]).loader.get_code(MOVED[name])  # type: ignore[union-attr]
+        new = _new_name(name)
+        return importlib.util.find_spec(new).loader.get_code(new)  # type: ignore[union-attr]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """None: Python makes an empty module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the old name refer to the new module itself, so that a class is the same object under both names."""
-        new = importlib.import_module(MOVED[module.__name__])
+        new = importlib.import_module(_new_name(module.__name__))
         for old_name, name in RENAMED.get(new.__name__, {}).items():
             setattr(new, old_name, getattr(new, name))
         sys.modules[module.__name__] = new

@@ -42,3 +42,5 @@ def test_old_imports_give_what_they_gave() -> None:
     assert Launcher.__module__ == "gossip.deploy.local" and callable(decide)
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("gossip.never_was")
+    with pytest.raises(ModuleNotFoundError, match=r"gossip\.web\.never_was"):
+        importlib.import_module("gossip.web.never_was")
