@@ -26,6 +26,10 @@ COUNT_EVERY_S = 5.0  # between two counts of the nodes
 COUNTED_MAX = 64  # nodes on one Windows machine
 YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"  # in C: offers the core to others
 _OWN_NAME = Path("/proc/self/comm")
+_MEMORY_FILES = {  # by version: the files with the limit and the usage, and the file cache's key in memory.stat
+    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+    2: ("memory.max", "memory.current", "inactive_file"),
+}
 Group = tuple[Path, int]  # a group's folder, and the version of its files: 1 or 2
 
 
@@ -81,8 +85,7 @@ def granted_memory(root: Path = ROOT) -> int:
     """Bytes that all processes here may take together, whether they are free or not."""
     import psutil
 
-    names = {1: "memory.limit_in_bytes", 2: "memory.max"}
-    limits = [" ".join(_words(folder / names[version])) for folder, version in _groups(root, "memory")]
+    limits = [_text(folder / _MEMORY_FILES[version][0]).strip() for folder, version in _groups(root, "memory")]
     whole = psutil.virtual_memory().total
     return min([whole, *(int(limit) for limit in limits if limit.isdigit())])
 
@@ -166,22 +169,20 @@ def _quotas(root: Path) -> Iterator[float]:
     """The CPU time that each group grants, in cores."""
     for folder, version in _groups(root, "cpu"):
         if version == 2:
-            quota, period = (*_words(folder / "cpu.max"), "max", "")[:2]
+            quota, period = (*_text(folder / "cpu.max").split(), "max", "")[:2]
         else:
-            quota, period = (" ".join(_words(folder / f"cpu.cfs_{name}_us")) for name in ("quota", "period"))
+            quota, period = (_text(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period"))
         if quota.isdigit() and period.isdigit() and int(period):  # else "max", -1, or no such file
             yield int(quota) / int(period)
 
 
 def _free_in_groups(root: Path) -> Iterator[int]:
     """Bytes left in each group that has a limit. The file cache is not counted as used: the kernel can free it."""
-    names = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")}
-    names[2] = ("memory.max", "memory.current", "inactive_file")
     for folder, version in _groups(root, "memory"):
-        limit_file, usage_file, cache_key = names[version]
-        limit, usage = (" ".join(_words(folder / name)) for name in (limit_file, usage_file))
+        limit_file, usage_file, cache_key = _MEMORY_FILES[version]
+        limit, usage = (_text(folder / name).strip() for name in (limit_file, usage_file))
         if limit.isdigit():
-            counters = _words(folder / "memory.stat")
+            counters = _text(folder / "memory.stat").split()
             cache = dict(zip(counters[::2], counters[1::2], strict=False)).get(cache_key, "0")
             yield max(0, int(limit) - max(0, int(usage or 0) - int(cache)))
 
@@ -189,10 +190,10 @@ def _free_in_groups(root: Path) -> Iterator[int]:
 def _groups(root: Path, controller: str) -> Iterator[Group]:
     """Our control group and those above it, as far up as visible. Nothing where there are no control groups."""
     own: dict[str, PurePosixPath] = {}  # by controller; "" for version 2
-    for line in _lines(root / "proc/self/cgroup"):
+    for line in _text(root / "proc/self/cgroup").splitlines():
         _, names, path = line.split(":", 2)
         own |= dict.fromkeys(names.split(","), PurePosixPath(path))
-    for line in _lines(root / "proc/self/mountinfo"):  # man proc_pid_mountinfo
+    for line in _text(root / "proc/self/mountinfo").splitlines():  # man proc_pid_mountinfo
         mount, _, system = line.partition(" - ")
         top, place = mount.split()[3:5]
         kind, _, options = system.split(" ", 2)
@@ -210,11 +211,3 @@ def _text(path: Path) -> str:
         return path.read_text(errors="replace")
     except OSError:  # no such limit, or the process has ended meanwhile
         return ""
-
-
-def _lines(path: Path) -> list[str]:
-    return _text(path).splitlines()
-
-
-def _words(path: Path) -> list[str]:
-    return " ".join(_lines(path)).split()
