@@ -23,8 +23,15 @@ from gossip.net import tcp
 from gossip.net.admission import Admission
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in, rule_refusal
-from gossip.net.sockets import HANDSHAKE_FAILURES, Intake, Message, close_monitored, messages, monitor_events, queue
-from gossip.protocol.interface.messages import NO_GREETING, Greeting
+from gossip.net.sockets import (
+    HANDSHAKE_FAILURES,
+    LinkContext,
+    Message,
+    messages,
+    monitor_events,
+    queue,
+)
+from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkRefused, LinkUp, WireEvent
 
@@ -37,7 +44,6 @@ class _Accepted:
     """One connection. `peer` and `routing_id` are empty until its first message."""
 
     fd: int
-    connection: tcp.Connection | None
     inflow: tcp.Inflow
     cut_at: float | None  # when it is to be closed; None: not at all
     peer: bytes = b""
@@ -52,16 +58,10 @@ class Acceptor:
     route = Route.DIALED
 
     def __init__(
-        self,
-        socket: zmq.Socket,
-        monitor: zmq.Socket,
-        zap_domain: bytes,
-        admission: Admission,
-        intake: Intake,
-        greeting: Greeting,
+        self, context: LinkContext, admission: Admission, zap_domain: bytes, socket: zmq.Socket, monitor: zmq.Socket
     ) -> None:
         self.socket, self.monitor = socket, monitor
-        self._admission, self._intake, self._greeting = admission, intake, greeting
+        self._context, self._admission = context, admission
         self._by_fd: dict[int, _Accepted] = {}
         self._by_routing_id: dict[bytes, _Accepted] = {}
         self._up: dict[bytes, _Accepted] = {}  # by peer; its newest link only
@@ -108,18 +108,18 @@ class Acceptor:
                 link.meter.settle(now)
             if link.cut_at is not None and now >= link.cut_at:
                 link.cut_at = None
-                if link.connection is not None:
-                    tcp.cut(link.connection)
+                if link.inflow.connection is not None:
+                    tcp.cut(link.inflow.connection)
             if link.inflow.is_endless(now, is_known=bool(link.routing_id)):
                 if link.peer:
-                    self._intake.guard.on_endless(link.peer)
+                    self._context.guard.on_endless(link.peer)
                 yield FramesDropped(link.peer or None, "ENDLESS", 1)
 
     def next_deadline(self) -> float:
         return min((link.cut_at for link in self._by_fd.values() if link.cut_at is not None), default=float("inf"))
 
     def close(self, linger_s: float) -> None:
-        close_monitored(self.socket, self.monitor, linger_s)
+        self._context.close(self.socket, self.monitor, linger_s)
 
     def _on_message(self, message: Message, now: float) -> Iterator[WireEvent]:
         link = self._by_routing_id.get(message.routing_id)
@@ -128,9 +128,9 @@ class Acceptor:
             return
         link.inflow.on_message(message.wire_bytes)
         if link.is_up:
-            yield self._intake.receive(link.peer, message)
+            yield self._context.receive(link.peer, message)
         else:
-            yield self._intake.drop(link.peer, message, "NOT_ADMITTED")
+            yield self._context.drop(link.peer, message, "NOT_ADMITTED")
 
     def _on_first_message(self, message: Message, now: float) -> Iterator[WireEvent]:
         frame = message.frames[0]
@@ -138,17 +138,17 @@ class Acceptor:
         yield from self._catch_up(fd, now)
         link = self._by_fd.get(fd)
         if link is None or link.routing_id:  # from a connection that is gone already
-            yield self._intake.drop(peer, message, "NOT_ADMITTED")
+            yield self._context.drop(peer, message, "NOT_ADMITTED")
             return
         link.peer, link.routing_id = peer, message.routing_id
         link.inflow.on_message(message.wire_bytes)
-        link.meter = LinkMeter(self._intake.ledger, dialed=False, now=now)
+        link.meter = LinkMeter(self._context.ledger, dialed=False, now=now)
         self._by_routing_id[message.routing_id] = link
         sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up
-        self._intake.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
+        self._context.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._admission.verify(message, peer)
         if isinstance(verdict, Admitted):
-            verdict = rule_refusal(greeting_in(link.routing_id), self._greeting) or verdict
+            verdict = rule_refusal(greeting_in(link.routing_id), self._context.greeting) or verdict
         if isinstance(verdict, Admitted):
             yield from self._welcome(link, verdict, now)
         else:
@@ -170,7 +170,7 @@ class Acceptor:
     def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:
         """Send the welcome. The link replaces an older one of the same key: that node or its network has restarted."""
         theirs = greeting_in(link.routing_id)
-        ours = None if theirs is NO_GREETING else self._greeting
+        ours = None if theirs is NO_GREETING else self._context.greeting
         spec = self._admission.spec if verdict.wants_spec else b""
         if not self._reply(link, encode_welcome(verdict.swarm_key, spec, ours)):
             return
@@ -180,7 +180,7 @@ class Acceptor:
             yield LinkDown(link.peer, REPLACED)
         link.is_up, link.cut_at = True, None
         self._up[link.peer] = link
-        seen = tcp.seen(link.connection) if self.route is not Route.RELAYED else ""
+        seen = tcp.seen(link.inflow.connection) if self.route is not Route.RELAYED else ""
         yield LinkUp(link.peer, dialed=False, address=verdict.address, greeting=theirs, route=self.route, seen=seen)
 
     def _reply(self, link: _Accepted, frame: bytes) -> bool:
@@ -190,7 +190,7 @@ class Acceptor:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
             return False  # the peer did not wait for the answer
-        self._intake.ledger.record("sent", "handshake", message_bytes([frame]))
+        self._context.ledger.record("sent", "handshake", message_bytes([frame]))
         return is_queued
 
     def _close_soon(self, link: _Accepted, now: float, linger_s: float = LINGER_S) -> None:
@@ -199,7 +199,7 @@ class Acceptor:
         link.is_up, link.cut_at = False, now + linger_s
 
     def _add(self, fd: int, connection: tcp.Connection | None, now: float) -> None:
-        self._by_fd[fd] = _Accepted(fd, connection, tcp.Inflow(connection, now), now + HELLO_TIMEOUT_S)
+        self._by_fd[fd] = _Accepted(fd, tcp.Inflow(connection, now), now + HELLO_TIMEOUT_S)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event in HANDSHAKE_FAILURES:

@@ -8,26 +8,26 @@ from __future__ import annotations
 import zmq
 from zmq.utils import z85
 
-from gossip.net.flooding import FloodGuard
 from gossip.net.security import Admitted, HelloRefusal, HelloVerifier
-from gossip.net.sockets import Message
+from gossip.net.sockets import LinkContext, Message
 
 ANYBODY = b"gossip"  # the ZAP domain of the listening socket
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 
 
 class Admission:
-    """zap: the socket to poll for `answer_zap`. spec: what a welcome holds if the hello asks for it."""
+    """zap: when this socket can be read, call `answer_zap`. spec: what a welcome holds if the hello asks for it."""
 
-    def __init__(self, context: zmq.Context, guard: FloodGuard) -> None:
+    def __init__(self, context: LinkContext) -> None:
         self.spec = b""
-        self._guard = guard
+        self._guard = context.guard
         self._verifier: HelloVerifier | None = None
         self._banned: dict[bytes, None] = {}
         self._expected: dict[bytes, tuple[bytes, str]] = {}  # by ZAP domain: the only key, and its IP address
         self._domains = 0
-        self.zap = context.socket(zmq.REP)
+        self.zap = context.zmq_context.socket(zmq.REP)
         self.zap.bind(_ZAP_ENDPOINT)
+        context.poller.register(self.zap, zmq.POLLIN)
 
     def admit(self, verifier: HelloVerifier, spec: bytes) -> None:
         """Let peers in from now on."""

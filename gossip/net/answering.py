@@ -13,10 +13,8 @@ import zmq
 from gossip.net import tcp
 from gossip.net.accepting import HELLO_TIMEOUT_S, Acceptor
 from gossip.net.admission import Admission
-from gossip.net.security import KeyPair
-from gossip.net.sockets import Intake
+from gossip.net.sockets import LinkContext
 from gossip.net.ways import Way
-from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
 
@@ -28,20 +26,11 @@ class Answer(Acceptor):
     """
 
     def __init__(
-        self,
-        context: zmq.Context,
-        keys: KeyPair,
-        peer: bytes,
-        way: Way,
-        host: str,
-        admission: Admission,
-        intake: Intake,
-        greeting: Greeting,
-        now: float,
+        self, context: LinkContext, admission: Admission, peer: bytes, way: Way, host: str, now: float
     ) -> None:
-        opened = way.open(context, zmq.ROUTER, keys)
+        opened = way.open(context, zmq.ROUTER)
         self._domain = admission.expect(peer, host)
-        super().__init__(*opened, self._domain, admission, intake, greeting)
+        super().__init__(context, admission, self._domain, *opened)
         self.peer, self.route, self.way = peer, way.route, way
         self.is_connected = False
         self._has_ended = False

@@ -9,14 +9,9 @@ import zmq
 from zmq.utils import z85
 
 from gossip.net import tcp
-from gossip.net.security import KeyPair, routing_id_with
-from gossip.net.sockets import (
-    close_monitored,
-    open_monitored,
-)
+from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
-from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 
 TURNS_MAX = 1_024  # addresses that are remembered to be dialed by the detour next
@@ -45,27 +40,21 @@ class Attempts:
     """Connects to the IP addresses of one host, one after the other, each with a new socket; then by the detour.
 
     Or by one given Way. source: plain dials come from its port where they can.
-    An open socket is registered with `poller`. Raises ZMQError where the process may have no more sockets.
+    A subclass (dialing.py) decides when to go on, and uses the connection.
+    Raises ZMQError where the process may have no more sockets.
     """
 
     def __init__(
-        self,
-        context: zmq.Context,
-        poller: zmq.Poller,
-        keys: KeyPair,
-        peer: bytes,
-        detour: Detour | None = None,
-        greeting: Greeting | None = None,
-        source: SourcePort | None = None,
+        self, context: LinkContext, peer: bytes, detour: Detour | None = None, source: SourcePort | None = None
     ) -> None:
-        self._greeting, self._source = greeting, source
+        self.peer = peer
         self.way = Way(Route.DIALED, "")  # the current one
         self.is_detour = False
-        self._has_begun = False  # the system has accepted the current attempt
-        self._context, self._poller, self._keys, self._peer, self._detour = context, poller, keys, peer, detour
-        self._untried: list[tuple[str, Detour | None]] = []
         self.share = 1.0  # of the dial's time: what each IP address gets
-        self._use(*open_monitored(context, zmq.DEALER, keys))
+        self._context, self._detour, self._source = context, detour, source
+        self._has_begun = False  # the system has accepted the current attempt
+        self._untried: list[tuple[str, Detour | None]] = []
+        self.socket, self.monitor = self._open(self.way)
 
     def begin(self, numbers: Sequence[str]) -> None:
         """Connect to the first of `numbers`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
@@ -82,7 +71,7 @@ class Attempts:
         self.way = way
         way.connect(self.socket)
 
-    def on_event(self, event: int, fd: int) -> tcp.Connection | None:
+    def note_event(self, event: int, fd: int) -> tcp.Connection | None:
         """Take note of an event of the monitor. Returns the connection if it has just been made."""
         self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
         connection = tcp.connection_of(fd) if event == zmq.EVENT_CONNECTED else None
@@ -121,20 +110,15 @@ class Attempts:
         self.way, self.is_detour, self._has_begun = Way(Route.DIALED, place, source_port), bool(detour), False
         self.way.connect(self.socket)
 
+    def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
+        socket, monitor = way.open(self._context, zmq.DEALER)
+        socket.curve_serverkey = z85.encode(self.peer)
+        return socket, monitor
+
     def _reopen(self, way: Way) -> None:
-        opened = way.open(self._context, zmq.DEALER, self._keys)
+        opened = self._open(way)
         self.close(0)
-        self._use(*opened)
+        self.socket, self.monitor = opened
 
     def close(self, linger_s: float) -> None:
-        self._poller.unregister(self.socket)
-        self._poller.unregister(self.monitor)
-        close_monitored(self.socket, self.monitor, linger_s)
-
-    def _use(self, socket: zmq.Socket, monitor: zmq.Socket) -> None:
-        socket.curve_serverkey = z85.encode(self._peer)
-        if self._greeting is not None:
-            socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._greeting))
-        self.socket, self.monitor = socket, monitor
-        self._poller.register(socket, zmq.POLLIN)
-        self._poller.register(monitor, zmq.POLLIN)
+        self._context.close(self.socket, self.monitor, linger_s)

@@ -6,7 +6,6 @@ Keeps a MeetingSession for each point, and says which connections to make. The t
 from __future__ import annotations
 
 import enum
-import ipaddress
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -56,7 +55,7 @@ class Accept(NamedTuple):
 
     @property
     def host(self) -> str:
-        return tcp.ip_of(self.seen) or _UNKNOWN_HOST
+        return tcp.host_of(self.seen) or _UNKNOWN_HOST
 
 
 Step = Connect | Accept | LinkRefused | AddressTried
@@ -234,7 +233,7 @@ def _punch(introduced: Introduced) -> Way | None:
     """The punch that an introduction asks for. None without an address, or to this machine, where SYNs cannot cross."""
     if not tcp.is_number(introduced.address):
         return None
-    host = ipaddress.ip_address(tcp.ip_of(introduced.address))
+    host = tcp.parse_ip(tcp.host_of(introduced.address))
     if host.is_loopback or host.is_unspecified:
         return None
     return Way(Route.PUNCHED, introduced.address, introduced.source_port)

@@ -78,7 +78,7 @@ class SwarmClient:
     """One connection to a swarm. Use it as a context manager: leaving it closes the links."""
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint], swarm: bytes = b"") -> None:
-        """doors: the members to dial, best first. swarm: the swarm's id; b"" where it follows from its key.
+        """endpoints: the members to dial, best first. swarm: the swarm's id; b"" where it follows from its key.
 
         Raises NetworkError, one sentence, where none lets us in.
         """

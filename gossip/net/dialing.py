@@ -16,27 +16,10 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
 from gossip.net.attempts import Attempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.name_lookup import host_of
-from gossip.net.security import (
-    MEMBER_PERMIT_S,
-    HelloRefusal,
-    KeyPair,
-    Welcome,
-    parse_reply,
-    routing_id_with,
-    rule_refusal,
-)
-from gossip.net.sockets import (
-    HANDSHAKE_FAILURES,
-    Intake,
-    Message,
-    messages,
-    monitor_events,
-    queue,
-)
+from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, parse_reply, routing_id_with, rule_refusal
+from gossip.net.sockets import HANDSHAKE_FAILURES, LinkContext, Message, messages, monitor_events, queue
 from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
-from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
@@ -67,37 +50,27 @@ _FAILURES_BY_ROUTE = {
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
 }
 
+Target = Future[list[str]] | Way  # the IP addresses to dial, once they are looked up; or the one way to take
 
-class Trial:
-    """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link.
 
-    numbers: the IP addresses of `address`, once they are looked up; or the way to take. Raises ZMQError.
-    """
+class Trial(Attempts):
+    """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link. Raises ZMQError."""
 
     def __init__(
-        self,
-        context: zmq.Context,
-        poller: zmq.Poller,
-        keys: KeyPair,
-        peer: bytes,
-        address: str,
-        numbers: Future[list[str]] | Way,
-        now: float,
-        detour: Detour | None = None,
+        self, context: LinkContext, peer: bytes, address: str, target: Target, now: float, detour: Detour | None
     ) -> None:
-        self.peer = peer
+        super().__init__(context, peer, detour)
         self.address = address
         self._end = now + DIAL_TIMEOUT_S
         self.deadline = self._end  # for the current IP address
         self._code = "UNREACHABLE"  # the result if nothing more happens
-        self._numbers = None if isinstance(numbers, Way) else numbers
-        self._attempts = Attempts(context, poller, keys, peer, detour)
-        if isinstance(numbers, Way):
-            self.deadline = now + PUNCH_S if numbers.route is Route.PUNCHED else self._end
+        self._numbers = None if isinstance(target, Way) else target
+        if isinstance(target, Way):
+            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._end
             try:
-                self._attempts.follow(numbers)
+                self.follow(target)
             except zmq.ZMQError:
-                self.close()
+                self.close(0)
                 raise
 
     def outcome(self, now: float) -> AddressTried | None:
@@ -105,13 +78,13 @@ class Trial:
         if self._numbers is not None and self._numbers.done():
             numbers, self._numbers = self._numbers, None
             try:
-                self._attempts.begin(numbers.result())
+                self.begin(numbers.result())
             except (NetworkError, zmq.ZMQError):
                 return AddressTried(self.peer, self.address, self._code)
-            self.deadline = now + (self._end - now) * self._attempts.share
+            self.deadline = now + (self._end - now) * self.share
         has_failed = now >= self.deadline
-        for event, fd in monitor_events(self._attempts.monitor):
-            self._attempts.on_event(event, fd)
+        for event, fd in monitor_events(self.monitor):
+            self.note_event(event, fd)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return AddressTried(self.peer, self.address, "")
             if event == zmq.EVENT_CONNECTED:
@@ -119,43 +92,34 @@ class Trial:
             has_failed = has_failed or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)
         if not has_failed:
             return None
-        if now < self._end and self._attempts.try_next():
-            self.deadline = min(self._end, now + DIAL_TIMEOUT_S * self._attempts.share)
+        if now < self._end and self.try_next():
+            self.deadline = min(self._end, now + DIAL_TIMEOUT_S * self.share)
             return None
         return AddressTried(self.peer, self.address, self._code)
 
-    def close(self) -> None:
-        self._attempts.close(0)
 
-
-class DialedLink:
+class DialedLink(Attempts):
     """One outgoing link, from the dial to its end."""
 
     def __init__(
         self,
-        context: zmq.Context,
-        poller: zmq.Poller,
-        keys: KeyPair,
+        context: LinkContext,
         peer: bytes,
         address: str,
-        numbers: Future[list[str]] | Way,
-        hello: bytes,
-        intake: Intake,
+        target: Target,
         now: float,
-        *,
-        greeting: Greeting,
-        is_member: bool = True,
-        connect_s: float = DIAL_PATIENCE_S,
-        detour: Detour | None = None,
-        source: SourcePort | None = None,
+        detour: Detour | None,
+        source: SourcePort,
+        hello: bytes,
+        is_member: bool,
+        connect_s: float,
     ) -> None:
-        """numbers: the IP addresses of `address`, once they are looked up; or the way to take.
+        """Raises ZMQError if libzmq cannot dial.
 
-        Raises ZMQError if libzmq cannot dial. source: the port to dial from.
         is_member: the hello's permit is one that we made ourselves, just now. connect_s: timeout of the TCP connection;
         libzmq's own is the kernel's, two minutes.
         """
-        self.peer = peer
+        super().__init__(context, peer, detour, source)
         self.address = address
         self.is_up = False
         self.is_over = False
@@ -164,27 +128,20 @@ class DialedLink:
         self._connect_s = connect_s
         self._connect_by = math.inf  # set once the IP addresses are known
         self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
-        self._numbers = None if isinstance(numbers, Way) else numbers  # None once we connect
+        self._numbers = None if isinstance(target, Way) else target  # None once we connect
         self._hello = hello
-        self._greeting = greeting
-        self._opening_bytes = len(routing_id_with(greeting)) + message_bytes([hello])
+        self._opening_bytes = len(routing_id_with(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
-        self._intake = intake
         self._meter: LinkMeter | None = None
         self._inflow = tcp.Inflow(None, now)
-        self._attempts = Attempts(context, poller, keys, peer, detour, greeting, source)
         try:
-            if isinstance(numbers, Way):
-                self._follow(numbers, now)
-            elif numbers.done() and not numbers.exception():
-                self._begin(numbers.result(), now)
+            if isinstance(target, Way):
+                self._take_way(target, now)
+            elif target.done() and not target.exception():
+                self._dial_numbers(target.result(), now)
         except zmq.ZMQError:
-            self.close(0, now)
+            self.close(0)
             raise
-
-    @property
-    def way(self) -> Way:
-        return self._attempts.way
 
     @property
     def is_connected(self) -> bool:
@@ -194,14 +151,6 @@ class DialedLink:
     def is_punching(self) -> bool:
         """Is this a punch that has no connection yet?"""
         return self.way.route is Route.PUNCHED and not self.is_connected
-
-    @property
-    def socket(self) -> zmq.Socket:
-        return self._attempts.socket
-
-    @property
-    def monitor(self) -> zmq.Socket:
-        return self._attempts.monitor
 
     @property
     def deadline(self) -> float:
@@ -215,14 +164,14 @@ class DialedLink:
         """Take events before messages, and act on them after: what came before the link broke is still read."""
         events = list(monitor_events(self.monitor))
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
-            self._meter = LinkMeter(self._intake.ledger, dialed=True, now=now)
-            self._intake.ledger.record("sent", "handshake", self._opening_bytes)
+            self._meter = LinkMeter(self._context.ledger, dialed=True, now=now)
+            self._context.ledger.record("sent", "handshake", self._opening_bytes)
         for event, fd in events:
-            if connection := self._attempts.on_event(event, fd):
+            if connection := self.note_event(event, fd):
                 self._inflow = tcp.Inflow(connection, now)
         for message in messages(self.socket):
             self._inflow.on_message(message.wire_bytes)
-            yield self._intake.receive(self.peer, message) if self.is_up else self._on_reply(message)
+            yield self._context.receive(self.peer, message) if self.is_up else self._on_reply(message)
             if self.is_over:
                 return
         monitor = self.monitor
@@ -238,26 +187,31 @@ class DialedLink:
         if not self.is_up and not self.is_over and now >= self.deadline:
             yield from self._give_up(now)
         if self._inflow.is_endless(now, is_known=True):
-            self._intake.guard.on_endless(self.peer)
+            self._context.guard.on_endless(self.peer)
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
-    def close(self, linger_s: float, now: float) -> None:
+    def end(self, linger_s: float, now: float) -> None:
         """End the link for good. Queued messages get `linger_s` to be sent."""
         self.is_up, self.is_over = False, True
         if self._meter is not None:
             self._meter.settle(now)
-        self._attempts.close(linger_s)
+        self.close(linger_s)
 
-    def _begin(self, numbers: Sequence[str], now: float) -> None:
+    def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
+        socket, monitor = super()._open(way)
+        socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._context.greeting))
+        return socket, monitor
+
+    def _dial_numbers(self, numbers: Sequence[str], now: float) -> None:
         self._numbers = None
-        self._attempts.begin(numbers)
+        self.begin(numbers)
         self._say_hello(now)
 
-    def _follow(self, way: Way, now: float) -> None:
+    def _take_way(self, way: Way, now: float) -> None:
         if way.route is Route.PUNCHED:
             self._connect_s = PUNCH_S
             self._welcome_by += PUNCH_S
-        self._attempts.follow(way)
+        self.follow(way)
         self._say_hello(now)
 
     def _say_hello(self, now: float) -> None:
@@ -265,18 +219,18 @@ class DialedLink:
 
         If the connection has failed already there is no queue for it, and the monitor is about to report that.
         """
-        self._connect_by = now + min(self._connect_s, DIAL_TIMEOUT_S * self._attempts.share)
+        self._connect_by = now + min(self._connect_s, DIAL_TIMEOUT_S * self.share)
         queue(self.socket, [self._hello])
 
     def _on_numbers(self, numbers: Future[list[str]], now: float) -> Iterator[WireEvent]:
         try:
-            self._begin(numbers.result(), now)
+            self._dial_numbers(numbers.result(), now)
         except (NetworkError, zmq.ZMQError) as error:
             yield self._fail("UNREACHABLE", str(error))
 
     def _give_up(self, now: float) -> Iterator[WireEvent]:
         """Give up the current IP address, and go on to the next if there is one."""
-        if now < self._welcome_by and (self._attempts.try_any_port() or self._attempts.try_next()):
+        if now < self._welcome_by and (self.try_any_port() or self.try_next()):
             self._stage = "UNREACHABLE"
             self._say_hello(now)
         else:
@@ -284,25 +238,25 @@ class DialedLink:
 
     def _what_failed(self, now: float) -> str:
         if self._numbers is not None:
-            return f"the name {host_of(self.address)} is still being looked up; is this machine's name server up?"
+            return f"the name {tcp.host_of(self.address)} is still being looked up; is this machine's name server up?"
         is_silent = self._stage == self._furthest == "NO_HANDSHAKE" and now >= self._welcome_by
         usual = _SILENT if is_silent else _FAILURES[self._furthest]
         return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), usual)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
-        self._intake.ledger.record("received", "handshake", message.wire_bytes)
+        self._context.ledger.record("received", "handshake", message.wire_bytes)
         try:
             reply = parse_reply(b"".join(message.bodies()), self.peer)
         except PeerError as error:
             return self._fail(error.code, str(error))
         if isinstance(reply, HelloRefusal):
             return self._fail(reply.code, self._reason(reply))
-        if refusal := rule_refusal(self._greeting, reply.greeting):
+        if refusal := rule_refusal(self._context.greeting, reply.greeting):
             return self._fail(refusal.code, refusal.reason)
         self.is_up, self.welcome = True, reply
         route = self.way.route
-        seen = "" if route is Route.RELAYED or self._attempts.is_detour else tcp.seen(self._inflow.connection)
+        seen = "" if route is Route.RELAYED or self.is_detour else tcp.seen(self._inflow.connection)
         return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=seen)
 
     def _reason(self, refusal: HelloRefusal) -> str:

@@ -15,6 +15,9 @@ from collections import defaultdict
 from collections.abc import Hashable
 from dataclasses import dataclass
 
+from gossip.net.tcp import parse_ip
+from gossip.protocol.interface.wire_events import PeerCutOff
+
 # CPU time that useless data cost: reading and reporting a message, each of its parts, and decryption by the byte.
 MESSAGE_S, PART_S, BYTE_S = 100e-6, 2e-6, 3e-9
 LINK_S = 2e-3  # and a new connection, with the answer to its first message
@@ -30,15 +33,6 @@ REFUSED_S = 5e-3  # a connection with a refused key, to its address
 CLOSED_S = 10.0  # how long an address gets no new links once it owes too much
 REFUSED_FIRST_S, REFUSED_MAX_S = 60.0, 3600.0  # how long a key is refused: doubles each time, up to the maximum
 REMEMBERED_MAX = 4_096  # keys, and addresses
-
-
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """This key is to be cut off, and refused for so long."""
-
-    peer: bytes
-    why: str
-    refused_s: float
 
 
 class _Debts:
@@ -118,7 +112,7 @@ class FloodGuard:
         """`peer` sent a message without an end, or far more than was read, which took much memory: once is enough."""
         self._bills[peer].add(2 * KEY_S_MAX, "a message without an end")
 
-    def judge(self, now: float) -> list[Verdict]:
+    def judge(self, now: float) -> list[PeerCutOff]:
         """Whom to cut off because of what came since the last call."""
         verdicts = []
         for peer, bill in self._bills.items():
@@ -126,7 +120,7 @@ class FloodGuard:
                 self._addresses.add(self._network_of[peer], bill.seconds, now)
             self._keys.add(peer, bill.seconds + bill.links * KEY_LINK_S, now)
             if self._keys.is_over(peer, now) and not self.refused_for(peer, now):
-                verdicts.append(Verdict(peer, f"it floods this node: {bill.what}", self._refuse(peer, now)))
+                verdicts.append(PeerCutOff(peer, f"it floods this node: {bill.what}", self._refuse(peer, now)))
         self._bills.clear()
         return verdicts
 
@@ -159,12 +153,10 @@ class FloodGuard:
 def network_of(host: str) -> str:
     """What counts as one address: an IPv4 address, or the /64 network of an IPv6 address, as one machine may have."""
     try:
-        address = ipaddress.ip_address(host.partition("%")[0])
+        address = parse_ip(host)
     except ValueError:
         return host
-    if isinstance(address, ipaddress.IPv4Address):
-        return str(address)
-    return str(address.ipv4_mapped or ipaddress.ip_network((address, 64), strict=False))
+    return str(address if address.version == 4 else ipaddress.ip_network((address, 64), strict=False))
 
 
 def _forget_oldest(table: dict) -> None:

@@ -15,31 +15,25 @@ from gossip.net.accepting import LINGER_S, Acceptor
 from gossip.net.admission import Admission
 from gossip.net.answering import Answer
 from gossip.net.listening import Listener
-from gossip.net.security import KeyPair
-from gossip.net.sockets import Intake
+from gossip.net.sockets import LinkContext
 from gossip.net.ways import Way
-from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
 ANSWERS_MAX = 64  # punched and relayed links that we accept, up or on their way; each takes three sockets
 
 
 class Incoming:
-    """Its sockets are registered with `poller`."""
+    """The listener and the answers, behind one Admission."""
 
-    def __init__(
-        self, context: zmq.Context, poller: zmq.Poller, keys: KeyPair, intake: Intake, greeting: Greeting
-    ) -> None:
-        self._context, self._poller, self._keys, self._intake, self._greeting = context, poller, keys, intake, greeting
-        self.admission = Admission(context, intake.guard)
+    def __init__(self, context: LinkContext) -> None:
+        self._context = context
+        self.admission = Admission(context)
         self.listener: Listener | None = None
         self._answers: list[Answer] = []
-        poller.register(self.admission.zap, zmq.POLLIN)
 
     def listen(self, endpoint: str) -> Listener:
         """Accept links at tcp://HOST:PORT. Raises NetworkError."""
-        self.listener = Listener(self._context, self._keys, endpoint, self.admission, self._intake, self._greeting)
-        self._register(self.listener)
+        self.listener = Listener(self._context, self.admission, endpoint)
         return self.listener
 
     def answer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
@@ -49,13 +43,9 @@ class Incoming:
         if same := next(self._punches(way.number), None):
             same.prolong(now)
             return []
-        if len(self._answers) < ANSWERS_MAX and self._intake.guard.allows_link(host, now):
+        if len(self._answers) < ANSWERS_MAX and self._context.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
-                answer = Answer(
-                    self._context, self._keys, peer, way, host, self.admission, self._intake, self._greeting, now
-                )
-                self._answers.append(answer)
-                self._register(answer)
+                self._answers.append(Answer(self._context, self.admission, peer, way, host, now))
                 return []
         return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
 
@@ -86,15 +76,17 @@ class Incoming:
         for answer in [answer for answer in self._answers if answer.is_over(now)]:
             if answer.is_up(answer.peer):
                 yield LinkDown(answer.peer, "the connection was lost")
-            self._drop(answer, 0)
+            self._answers.remove(answer)
+            answer.close(0)
 
     def next_deadline(self) -> float:
         return min((acceptor.next_deadline() for acceptor in self._acceptors()), default=math.inf)
 
     def close(self) -> None:
         """Queued messages get LINGER_S to be sent."""
-        for answer in list(self._answers):
-            self._drop(answer, LINGER_S if answer.is_connected else 0)
+        for answer in self._answers:
+            answer.close(LINGER_S if answer.is_connected else 0)
+        self._answers.clear()
         if self.listener is not None:
             self.listener.close(LINGER_S)
             self.listener = None
@@ -111,13 +103,3 @@ class Incoming:
             if older is not newer and older.is_up(peer):
                 older.hang_up(peer, now, LINGER_S)
                 yield LinkDown(peer, REPLACED)
-
-    def _register(self, acceptor: Acceptor) -> None:
-        self._poller.register(acceptor.socket, zmq.POLLIN)
-        self._poller.register(acceptor.monitor, zmq.POLLIN)
-
-    def _drop(self, answer: Answer, linger_s: float) -> None:
-        self._answers.remove(answer)
-        self._poller.unregister(answer.socket)
-        self._poller.unregister(answer.monitor)
-        answer.close(linger_s)

@@ -12,10 +12,8 @@ from typing import Any
 
 import psutil
 
-from gossip.net.tcp import source_address
+from gossip.net.tcp import IPAddress, host_text, parse_ip, source_address
 from gossip.platforms.network import INWARD_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
-
-IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 # Reserved for documentation. Only the route to them is looked up; nothing is sent.
 _FAR_AWAY = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
@@ -31,14 +29,14 @@ def reachable_hosts(host: str) -> list[str]:
     failed attempt. "::" listens on IPv4 too. Loopback is returned only where there is nothing else.
     Addresses that a VPN hides are left out.
     """
-    listened = _ip(host.strip("[]"))
+    listened = parse_ip(host)
     if not listened.is_unspecified:
-        return [_text(listened)]
+        return [host_text(listened)]
     versions = (4,) if listened.version == 4 else (4, 6)
     sources = [source_address(*_FAR_AWAY[version]) for version in versions]
     hidden = hidden_by_vpn()
     found = [(name, address) for name, address in _addresses() if address.version in versions and address not in hidden]
-    return [_text(address) for address in best_first(found, sources, ipv6_flags())] or ["127.0.0.1"]
+    return [host_text(address) for address in best_first(found, sources, ipv6_flags())] or ["127.0.0.1"]
 
 
 def outgoing_address() -> str:
@@ -55,7 +53,7 @@ def vpn_interface() -> str:
     name = next((name for name, address in found if str(address) == source), "")
     if not name or all(other == name for other, _ in found):  # a VPN runs over another interface
         return ""
-    if name.startswith(_PROVIDERS) or (name.startswith("ppp") and _ip(source).is_global):
+    if name.startswith(_PROVIDERS) or (name.startswith("ppp") and parse_ip(source).is_global):
         return ""
     state = psutil.net_if_stats().get(name)
     return name if TUNNEL_INTERFACES.search(name) or (state and "pointopoint" in state.flags) else ""
@@ -75,7 +73,7 @@ def best_first(
     sources: those in outgoing packets, which are preferred, with the others of their /64. flags: of IPv6 addresses.
     A stable address comes before a temporary one, which lasts for days at most (RFC 8981).
     """
-    prefixes = [_ip(source).packed[:8] for source in sources if source]
+    prefixes = [parse_ip(source).packed[:8] for source in sources if source]
 
     def rank(one: tuple[str, IPAddress]) -> tuple[object, ...]:
         name, ip = one
@@ -108,21 +106,9 @@ def _addresses() -> list[tuple[str, IPAddress]]:
         for entry in entries:
             if entry.family not in (socket.AF_INET, socket.AF_INET6) or not is_up.get(name, True):
                 continue
-            address = _ip(entry.address.partition("%")[0])
+            address = parse_ip(entry.address)
             if not (address.is_loopback or address.is_link_local or address.is_unspecified or address.is_multicast):
                 found.append((name, address))
     return [
-        one for one in found if not one[0].startswith(INWARD_INTERFACES) and one != ("lo", _ip(_WSL_NAME_SERVER))
+        one for one in found if not one[0].startswith(INWARD_INTERFACES) and one != ("lo", parse_ip(_WSL_NAME_SERVER))
     ] or found
-
-
-def _ip(text: str) -> IPAddress:
-    """IPv4 addresses written as IPv6 become IPv4 again: libzmq reports 127.0.0.1 as ::ffff:127.0.0.1."""
-    address = ipaddress.ip_address(text)
-    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-    return mapped or address
-
-
-def _text(address: IPAddress) -> str:
-    """IPv6 in brackets, without the interface of a link-local one: its name is valid on this machine only."""
-    return str(address) if address.version == 4 else f"[{str(address).partition('%')[0]}]"

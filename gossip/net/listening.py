@@ -12,9 +12,7 @@ from gossip.errors import NetworkError
 from gossip.net import packet_filter, tcp
 from gossip.net.accepting import Acceptor
 from gossip.net.admission import ANYBODY, Admission
-from gossip.net.security import KeyPair
-from gossip.net.sockets import Intake, open_monitored
-from gossip.protocol.interface.messages import Greeting
+from gossip.net.sockets import LinkContext
 from gossip.protocol.interface.wire_events import FramesDropped, WireEvent
 from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 
@@ -30,19 +28,11 @@ _BIND_ADVICE: dict[int | None, str] = {
 class Listener(Acceptor):
     """One listening socket and its connections. Raises NetworkError if it cannot listen."""
 
-    def __init__(
-        self,
-        context: zmq.Context,
-        keys: KeyPair,
-        endpoint: str,
-        admission: Admission,
-        intake: Intake,
-        greeting: Greeting,
-    ) -> None:
+    def __init__(self, context: LinkContext, admission: Admission, endpoint: str) -> None:
         if not is_endpoint(endpoint):
             raise NetworkError(f"cannot listen at {endpoint!r}: expected {ENDPOINT_EXPECTED}")
         events = zmq.EVENT_ALL & ~zmq.EVENT_BIND_FAILED  # sending that event can overwrite the errno of `bind`
-        super().__init__(*open_monitored(context, zmq.ROUTER, keys, events), ANYBODY, admission, intake, greeting)
+        super().__init__(context, admission, ANYBODY, *context.open(zmq.ROUTER, events))
         self._listening_fd = -1
         self._ignored: list[str] = []  # addresses whose new connections the kernel ignores
         try:
@@ -52,7 +42,7 @@ class Listener(Acceptor):
             raise
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
-        if (closed := self._intake.guard.closed(now)) != self._ignored:
+        if (closed := self._context.guard.closed(now)) != self._ignored:
             self._ignore(closed)
         yield from super().on_time(now)
 
@@ -85,7 +75,7 @@ class Listener(Acceptor):
         connection = tcp.connection_of(fd)
         if connection is not None and connection.local[1] != self.port:
             connection = None  # closed already, and its descriptor reused
-        if connection is not None and not self._intake.guard.allows_link(connection.remote[0], now):
+        if connection is not None and not self._context.guard.allows_link(connection.remote[0], now):
             tcp.cut(connection)
             yield FramesDropped(None, "TOO_MANY_LINKS", 1)
         else:

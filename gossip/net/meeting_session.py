@@ -110,13 +110,6 @@ class _Question(NamedTuple):
     frame: frames.Call | frames.RelayRequest
 
 
-class _Token(NamedTuple):
-    """An introduction for which no relay has been offered yet."""
-
-    peer: bytes
-    raw: bytes
-
-
 class MeetingSession:
     """Keeps the connection on a thread of its own, while the node waits or calls. Any thread may use its methods.
 
@@ -135,7 +128,7 @@ class MeetingSession:
         self._is_closed = self._is_lost = False
         self._numbers = itertools.count(1)
         self._questions: dict[int, _Question] = {}
-        self._tokens: dict[str, _Token] = {}
+        self._tokens: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
         self._incoming = Allowance(DEFAULTS.calls_by_callee, time.perf_counter())
         self._asked_at = 0.0
         self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
@@ -205,8 +198,8 @@ class MeetingSession:
                 self._send(frames.Register(self._keys.public, self._proof))
 
     def _ask_for_relay(self, token: str) -> None:
-        if known := self._tokens.get(token):
-            self._ask(known.peer, frames.RelayRequest(next(self._numbers), known.raw))
+        if peer := self._tokens.get(token):
+            self._ask(peer, frames.RelayRequest(next(self._numbers), bytes.fromhex(token)))
 
     def _ask(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
         self._questions[frame.number] = _Question(peer, frame)
@@ -352,7 +345,7 @@ class MeetingSession:
         else:
             return
         token = frame.token.hex()
-        self._tokens[token] = _Token(peer, frame.token)
+        self._tokens[token] = peer
         self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
         self._report(Introduced(token, peer, frames.address_of(frame.place), bool(frame.number), source_port))
 

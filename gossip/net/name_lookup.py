@@ -34,13 +34,14 @@ class NameLookup:
         The future holds a NetworkError where the name cannot be resolved, and may take very long. Raises NetworkError
         where too many lookups are running.
         """
-        if _is_numeric(address):
-            return _ready(_scoped(address))
+        answer: Future[list[str]] = Future()
+        if tcp.is_number(address):
+            answer.set_result(_scoped(address))
+            return answer
         self._running = {name: answer for name, answer in self._running.items() if not answer.done()}
         if address not in self._running:  # another dial waits for the lookup that is running
             if len(self._running) >= LOOKUPS_MAX:
                 raise NetworkError(f"{LOOKUPS_MAX} other names are being looked up already")
-            answer: Future[list[str]] = Future()
             self._running[address] = answer
             # Not a pool: the interpreter waits for a pool's threads before it exits.
             threading.Thread(target=self._run, args=(address, answer), name="lookup", daemon=True).start()
@@ -51,20 +52,8 @@ class NameLookup:
             answer.set_result(_numbers(address))
         except (OSError, UnicodeError) as error:  # UnicodeError: what cannot be a name, like "a..b"
             why = getattr(error, "strerror", None) or str(error)
-            answer.set_exception(NetworkError(f"the name {host_of(address)} cannot be looked up: {why}"))
+            answer.set_exception(NetworkError(f"the name {tcp.host_of(address)} cannot be looked up: {why}"))
         self._wake()
-
-
-def host_of(address: str) -> str:
-    return address.rpartition(":")[0]
-
-
-def _is_numeric(address: str) -> bool:
-    try:
-        ipaddress.ip_address(host_of(address).strip("[]"))
-    except ValueError:
-        return False
-    return True
 
 
 def _numbers(address: str) -> list[str]:
@@ -90,9 +79,3 @@ def _scoped(address: str) -> list[str]:
     if ":" not in number or not ipaddress.ip_address(number).is_link_local:
         return [address]
     return [f"[{number}%{index}]:{port}" for index in link_local_interfaces()[:NUMBERS_MAX]] or [address]
-
-
-def _ready(numbers: list[str]) -> Future[list[str]]:
-    answer: Future[list[str]] = Future()
-    answer.set_result(numbers)
-    return answer

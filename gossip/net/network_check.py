@@ -6,6 +6,8 @@ Connects as client.py does, without becoming a member. Each result is a Finding;
 from __future__ import annotations
 
 import contextlib
+import functools
+import operator
 import socket
 import statistics
 import time
@@ -28,7 +30,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.platforms import shell
 from gossip.protocol.interface.messages import Ack, DialBack, DialBackRequest, FragmentRequest, Message, Ping, Refusal
 from gossip.protocol.interface.routes import Route, described, meeting_point_of, meeting_points_in
-from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp
+from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp, WireEvent
 from gossip.spec import Experiment
 from gossip.spec.addresses import NONE, WAYS_IN, are_for_one_network, is_loopback, unless_ipv6, with_meeting_points
 from gossip.spec.sections import NodeSpec
@@ -57,41 +59,35 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
 
     meet: meeting points at which it would wait.
     """
-    transport = ZmqTransport(KeyPair.new(), Ledger(), advertise=machine.announced)
     checkup = Checkup([])
     say = checkup.findings.append
-    try:
-        can_listen = _listen(transport, machine.endpoint, say)
+    with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger(), advertise=machine.announced)) as transport:
+        say(_listen(transport, machine.endpoint))
         points = [point for point in meet if point != NONE]
         checkup.findings += map(_meeting_point, points)
         if not machine.announced and (note := vpn_note(transport.endpoint)):
             say(Finding("vpn", OK, note))
         if ticket is None:
-            if can_listen and (note := ticket_note([with_meeting_points(transport.address, points)])):
+            if transport.endpoint and (note := ticket_note([with_meeting_points(transport.address, points)])):
                 say(Finding("address", OK, note))
             say(Finding("members", UNKNOWN, "no ticket: nobody to dial", "gossip doctor --join TICKET"))
         else:
             say(_expiry(ticket))
             points += [] if NONE in meet else meeting_points_in(",".join(address for address, _ in ticket.seeds))
-            _check_members(transport, ticket, can_listen, points, checkup)
-    finally:
-        transport.close()
+            _check_members(transport, ticket, points, checkup)
     return checkup
 
 
-def _listen(transport: ZmqTransport, endpoint: str, say: Callable[[Finding], None]) -> bool:
+def _listen(transport: ZmqTransport, endpoint: str) -> Finding:
     if endpoint == NONE:
-        say(Finding("listen", OK, "off, as configured: this node only dials out"))
-        return False
+        return Finding("listen", OK, "off, as configured: this node only dials out")
     try:
         transport.listen(endpoint)
     except NetworkError as error:
         port = endpoint.rpartition(":")[2]
         fix = f"ss -ltnp 'sport = :{port}'" if "in use" in str(error) else "gossip doctor --listen 0"
-        say(Finding("listen", BAD, str(error), fix))
-        return False
-    say(Finding("listen", OK, f"{endpoint}, others are told {transport.address}"))
-    return True
+        return Finding("listen", BAD, str(error), fix)
+    return Finding("listen", OK, f"{endpoint}, others are told {transport.address}")
 
 
 def _meeting_point(point: str) -> Finding:
@@ -115,13 +111,11 @@ def _expiry(ticket: Ticket) -> Finding:
     return Finding("ticket", OK, f"lets others in for another {left_s / 3600:.1f} h, by this machine's clock")
 
 
-def _check_members(
-    transport: ZmqTransport, ticket: Ticket, can_listen: bool, points: Sequence[str], checkup: Checkup
-) -> None:
+def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str], checkup: Checkup) -> None:
     """points: the meeting points at which a node of this machine would wait."""
     say = checkup.findings.append
     transport.use_permit(ticket.permit)
-    greeted = [key for addresses, key in ticket.seeds if _is_let_in(transport, key, addresses, say)]
+    greeted = [key for addresses, key in ticket.seeds if _is_let_in(transport, key, addresses, checkup)]
     if not greeted:
         say(_nobody(ticket))
         return
@@ -136,15 +130,9 @@ def _check_members(
             say(Finding("experiment", BAD, str(error), "pip install --upgrade gossip-sgd"))
     say(talk.round_trip())
     say(talk.download())
-    say(
-        Finding(
-            "upload",
-            UNKNOWN,
-            "not measured: before it joins, a node may only send messages that are too small for that",
-            "",
-        )
-    )
-    if can_listen:
+    why = "before it joins, a node may only send messages that are too small for that"
+    say(Finding("upload", UNKNOWN, f"not measured: {why}"))
+    if transport.endpoint:
         say(_excused(talk.dial_back(transport.address), points))
 
 
@@ -157,18 +145,16 @@ def _excused(dial_back: Finding, points: Sequence[str]) -> Finding:
     return dial_back
 
 
-def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, say: Callable[[Finding], None]) -> bool:
+def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, checkup: Checkup) -> bool:
     """Try a member's addresses in turn. One that waits at a meeting point is expected to fail at its own."""
     failed: list[Finding] = []
     for address in addresses.split(","):
         findings = list(_attempt(transport, key, address))
         if transport.is_up(key):
-            for finding in findings if meeting_point_of(address) else [*failed, *findings]:
-                say(finding)
+            checkup.findings += findings if meeting_point_of(address) else failed + findings
             return True
         failed += findings
-    for finding in failed:
-        say(finding)
+    checkup.findings += failed
     return False
 
 
@@ -179,10 +165,9 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
         if connected.verdict != OK:
             return
     transport.dial(key, address)
-    verdict, name = (
-        _verdict(transport, key, MEETING_POINT_S if point else LINK_TIMEOUT_S),
-        f"hello {described(address)}",
-    )
+    events = _events(transport, MEETING_POINT_S if point else LINK_TIMEOUT_S)
+    verdict = next((event for event in events if isinstance(event, LinkUp | LinkRefused) and event.peer == key), None)
+    name = f"hello {described(address)}"
     if isinstance(verdict, LinkUp):
         route = "; the link is relayed" if verdict.route == Route.RELAYED else "; the link is direct" if point else ""
         yield Finding(name, OK, f"handshake done, welcome{route}")
@@ -221,13 +206,10 @@ def _tcp(address: str) -> Finding:
         return Finding(f"dial {address}", WARN, f"{why}; {cause}, or it is not running", fix)
 
 
-def _verdict(transport: ZmqTransport, key: bytes, timeout_s: float) -> LinkUp | LinkRefused | None:
-    deadline = time.perf_counter() + timeout_s
+def _events(transport: ZmqTransport, seconds: float) -> Iterator[WireEvent]:
+    deadline = time.perf_counter() + seconds
     while (left_s := deadline - time.perf_counter()) > 0:
-        for event in transport.poll(left_s):
-            if isinstance(event, LinkUp | LinkRefused) and event.peer == key:
-                return event
-    return None
+        yield from transport.poll(left_s)
 
 
 def _fix_for(code: str) -> str:
@@ -249,8 +231,7 @@ class _MemberCheck:
         times = []
         for number in range(PINGS):
             began = time.perf_counter()
-            self._say(Ping(number))
-            if self._answer(Ack(number).__eq__, ANSWER_S) is None:
+            if self._ask(Ping(number), functools.partial(operator.eq, Ack(number)), ANSWER_S) is None:
                 break
             times.append(time.perf_counter() - began)
         if not times:
@@ -265,8 +246,7 @@ class _MemberCheck:
         received, seconds, is_slow = 0, 0.0, False
         for index in range(FRAGMENTS):
             began = time.perf_counter()
-            self._say(FragmentRequest(index))
-            answer = self._answer(lambda m: isinstance(m, int | Refusal), FRAGMENT_S)
+            answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_S)
             if not isinstance(answer, int):
                 is_slow = answer is None
                 break
@@ -295,8 +275,8 @@ class _MemberCheck:
     def _dial_back(self, address: str) -> Finding:
         if not address:
             return Finding("dial back", UNKNOWN, "not measured: this machine has no address to tell others", "")
-        self._say(DialBackRequest(address))
-        answer = self._answer(lambda m: isinstance(m, DialBack) and m.address == address, DIAL_BACK_S)
+        request = DialBackRequest(address)
+        answer = self._ask(request, lambda m: isinstance(m, DialBack) and m.address == address, DIAL_BACK_S)
         if not isinstance(answer, DialBack):
             return Finding("dial back", UNKNOWN, "not measured: the member did not answer", "")
         if not answer.code:
@@ -307,25 +287,14 @@ class _MemberCheck:
         fix = f"{shell.allow_port(port)}; behind a router, start the node with {WAYS_IN}"
         return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
 
-    def _say(self, message: Message) -> None:
-        self._transport.send(self._member, (wire.encode_message(message),), wire.kind_of_message(message))
-
-    def _answer(self, is_answer: Callable[[Any], bool], timeout_s: float) -> Any:
+    def _ask(self, request: Message, is_answer: Callable[[Any], bool], timeout_s: float) -> Message | int | None:
         """The first message, or size of a payload in bytes, that `is_answer` accepts; None where none comes in time."""
-        deadline = time.perf_counter() + timeout_s
-        while (left_s := deadline - time.perf_counter()) > 0:
-            for item in self._received(left_s):
-                if is_answer(item):
-                    return item
-        return None
-
-    def _received(self, timeout_s: float) -> Iterator[Message | int]:
-        for event in self._transport.poll(timeout_s):
+        self._transport.send(self._member, (wire.encode_message(request),), wire.kind_of_message(request))
+        for event in _events(self._transport, timeout_s):
             if isinstance(event, FramesReceived) and event.peer == self._member:
-                if len(event.frames) == 2:
-                    yield message_bytes(event.frames)
-                    continue
-                try:
-                    yield wire.decode_message(event.frames[0])
-                except PeerError:
-                    continue
+                with contextlib.suppress(PeerError):
+                    frames = event.frames
+                    item = message_bytes(frames) if len(frames) == 2 else wire.decode_message(frames[0])
+                    if is_answer(item):
+                        return item
+        return None

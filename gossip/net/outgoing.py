@@ -24,11 +24,10 @@ from gossip.net.credentials import Credentials
 from gossip.net.dialing import DialedLink, Trial
 from gossip.net.incoming import Incoming
 from gossip.net.name_lookup import NameLookup
-from gossip.net.security import OTHER_KEY_CODES, KeyPair, Welcome
-from gossip.net.sockets import Intake
+from gossip.net.security import OTHER_KEY_CODES, Welcome
+from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
-from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
@@ -37,7 +36,7 @@ TRIALS_MAX = 8  # tests of other members' addresses at the same time
 
 
 class Outgoing:
-    """Its sockets are registered with `poller`. Methods return what has happened at once.
+    """Methods return what has happened at once.
 
     incoming: accepts the links that others punch or call for. hello_for(peer): may raise NetworkError.
     is_up(peer): has it any link, according to the events so far?
@@ -45,11 +44,7 @@ class Outgoing:
 
     def __init__(
         self,
-        context: zmq.Context,
-        poller: zmq.Poller,
-        keys: KeyPair,
-        intake: Intake,
-        greeting: Greeting,
+        context: LinkContext,
         *,
         incoming: Incoming,
         credentials: Credentials,
@@ -58,11 +53,10 @@ class Outgoing:
         is_up: Callable[[bytes], bool],
         wake: Callable[[], None],
     ) -> None:
-        self._context, self._poller, self._keys, self._intake, self._greeting = context, poller, keys, intake, greeting
-        self._incoming, self._credentials, self._detour = incoming, credentials, detour
+        self._context, self._incoming, self._credentials, self._detour = context, incoming, credentials, detour
         self._hello_for, self._is_up = hello_for, is_up
         self.source = SourcePort()
-        self.calls = Calls(keys, self.source.port, wake)
+        self.calls = Calls(context.keys, self.source.port, wake)
         self.links: list[DialedLink] = []
         self._newest: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
         self._trials: list[Trial] = []
@@ -126,7 +120,7 @@ class Outgoing:
         for trial in list(self._trials):
             if (tried := trial.outcome(now)) is not None:
                 self._trials.remove(trial)
-                trial.close()
+                trial.close(0)
                 if not self.calls.goes_on(tried, now):
                     yield tried
         for step in self.calls.poll(now):
@@ -140,7 +134,7 @@ class Outgoing:
         """Queued messages get LINGER_S to be sent."""
         self.calls.close()
         while self._trials:
-            self._trials.pop().close()
+            self._trials.pop().close(0)
         for link in list(self.links):
             self._drop(link, LINGER_S if link.is_up else 0, now)
         self.source.close()
@@ -204,21 +198,10 @@ class Outgoing:
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
+            target = way or self._names.look_up(tcp.checked_address(address))
+            is_member = self._credentials.keys is not None
             link = DialedLink(
-                self._context,
-                self._poller,
-                self._keys,
-                peer,
-                address,
-                way or self._names.look_up(tcp.checked_address(address)),
-                hello,
-                self._intake,
-                now,
-                greeting=self._greeting,
-                is_member=self._credentials.keys is not None,
-                connect_s=connect_s,
-                detour=self._detour,
-                source=self.source,
+                self._context, peer, address, target, now, self._detour, self.source, hello, is_member, connect_s
             )
         except (NetworkError, zmq.ZMQError) as error:
             refusal = LinkRefused(peer, address, "CANNOT_DIAL", str(error))
@@ -228,8 +211,8 @@ class Outgoing:
 
     def _try(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
         try:
-            numbers = way or self._names.look_up(tcp.checked_address(address))
-            trial = Trial(self._context, self._poller, self._keys, peer, address, numbers, now, self._detour)
+            target = way or self._names.look_up(tcp.checked_address(address))
+            trial = Trial(self._context, peer, address, target, now, self._detour)
         except (NetworkError, zmq.ZMQError):
             tried = AddressTried(peer, address, "CANNOT_DIAL")
             return [] if self.calls.goes_on(tried, now) else [tried]
@@ -244,16 +227,16 @@ class Outgoing:
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
         """Raises NetworkError."""
-        if peer == self._keys.public:
+        if peer == self._context.keys.public:
             raise NetworkError("this key is our own")
-        if refused_s := self._intake.guard.refused_for(peer, now):
+        if refused_s := self._context.guard.refused_for(peer, now):
             raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
         if len(self.links) + self.calls.count(is_trial=False) >= LINKS_DIALED_MAX:
             raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
 
     def _drop(self, link: DialedLink, linger_s: float, now: float) -> None:
         self.links.remove(link)
-        link.close(linger_s, now)
+        link.end(linger_s, now)
         if self._newest.get(link.peer) is link:
             del self._newest[link.peer]
             self._newest.update((other.peer, other) for other in self.links if other.peer == link.peer and other.is_up)

@@ -50,6 +50,7 @@ CLOCK_SKEW_S = 60
 # Every frame here starts with these five bytes, in every version, so that versions can refuse each other.
 _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
+_OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
 _REFUSED, _WELCOMED, _GREETED = b"\x00", b"\x01", b"\x02"  # _GREETED: a welcome that begins with a greeting
 _UNIQUE_BYTES = 8  # random ones in a routing id: a listener ignores a second connection with the same id
@@ -136,14 +137,8 @@ class FixedKeys:
 
     key: bytes = field(repr=False)
     spare: tuple[bytes, ...] = field(default=(), repr=False)
-
-    @property
-    def began(self) -> int:
-        return 0
-
-    @property
-    def earlier(self) -> tuple[EarlierKey, ...]:
-        return ()
+    began: int = 0
+    earlier: tuple[EarlierKey, ...] = ()
 
     def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
         return False
@@ -186,11 +181,7 @@ def make_hello(permit: Permit, own: bytes, peer: bytes, spec: bytes, address: st
     """The hello from `own` to `peer`, both public keys. It is worthless between any other two."""
     text = address.encode("ascii")
     mac = _mac(permit.key, own, peer)
-    return (
-        _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
-        + _HELLO.pack(permit.permit_id, permit.expiry, mac, spec_hash(spec), len(text))
-        + text
-    )
+    return _OUR_PREFIX + _HELLO.pack(permit.permit_id, permit.expiry, mac, spec_hash(spec), len(text)) + text
 
 
 def parse_hello(frame: bytes) -> Hello:
@@ -284,29 +275,18 @@ class Admitted:
     swarm_key: bytes = field(repr=False)  # that the permit was made with
 
 
+@dataclass(frozen=True, slots=True)
 class HelloVerifier:
     """Verifies the hellos sent to one node, with nothing but the swarm's keys and the node's own clock."""
 
-    def __init__(
-        self,
-        keys: Keyring,
-        own_public_key: bytes,
-        spec_hash: bytes,
-        wall_clock: Callable[[], float],
-        file_hash: bytes = NO_SPEC,
-        backbone: str = "",
-    ) -> None:
-        """file_hash: of the swarm's spec without its owner, as an experiment file has it.
-
-        A peer that joins with such a file is admitted, and gets the spec with the owner. backbone: the spec's, which
-        a peer with another spec is told.
-        """
-        self._keys = keys
-        self._own = own_public_key
-        self._spec_hash = spec_hash
-        self._file_hash = file_hash
-        self._of_backbone = f", whose backbone is {backbone}" if backbone else ""
-        self._wall_clock = wall_clock
+    keys: Keyring
+    own_public_key: bytes
+    spec_hash: bytes
+    wall_clock: Callable[[], float]
+    # Of the swarm's spec without its owner, as an experiment file has it. A peer that joins with such a file is
+    # admitted, and gets the spec with the owner.
+    file_hash: bytes = NO_SPEC
+    backbone: str = ""  # the spec's, which a peer with another spec is told
 
     def verify(self, frame: bytes, peer: bytes) -> Admitted | HelloRefusal:
         """Check a hello. peer: the key that CURVE has proved for its link."""
@@ -317,34 +297,35 @@ class HelloVerifier:
         swarm_key = self._key_of(hello, peer)
         if isinstance(swarm_key, HelloRefusal):
             return swarm_key
-        late_s = self._wall_clock() - hello.expiry
+        late_s = self.wall_clock() - hello.expiry
         if late_s > CLOCK_SKEW_S:
             return HelloRefusal(
                 "TICKET_EXPIRED",
                 f"it expired {late_s:.0f} s ago by this member's clock; ask a member for a new ticket",
             )
-        if hello.spec_hash not in (NO_SPEC, self._spec_hash, self._file_hash):
+        if hello.spec_hash not in (NO_SPEC, self.spec_hash, self.file_hash):
+            of_backbone = f", whose backbone is {self.backbone}" if self.backbone else ""
             return HelloRefusal(
                 "BAD_SPEC",
-                f"experiment {hello.spec_hash.hex()} is not this swarm's {self._spec_hash.hex()}{self._of_backbone}; "
+                f"experiment {hello.spec_hash.hex()} is not this swarm's {self.spec_hash.hex()}{of_backbone}; "
                 "join without a spec and the swarm sends its own",
             )
-        return Admitted(peer, hello.address, hello.spec_hash != self._spec_hash, swarm_key)
+        return Admitted(peer, hello.address, hello.spec_hash != self.spec_hash, swarm_key)
 
     def _key_of(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
         """The swarm's key that the hello's permit was made with, if that admits `peer`."""
 
         def is_made_with(swarm_key: bytes) -> bool:
             key = permit_key(swarm_key, hello.permit_id, hello.expiry)
-            return hmac.compare_digest(hello.mac, _mac(key, peer, self._own))
+            return hmac.compare_digest(hello.mac, _mac(key, peer, self.own_public_key))
 
-        if is_made_with(self._keys.key):
-            return self._keys.key
-        for earlier in self._keys.earlier:
+        if is_made_with(self.keys.key):
+            return self.keys.key
+        for earlier in self.keys.earlier:
             if is_made_with(earlier.key):
-                return earlier.key if self._keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED)
+                return earlier.key if self.keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED)
         # A member that has joined since a ban does not know the keys before it.
-        or_old = ", or from before its owner banned a member" if self._keys.began else ""
+        or_old = ", or from before its owner banned a member" if self.keys.began else ""
         return HelloRefusal("BAD_TICKET", f"this ticket is not one of this swarm's{or_old}; ask a member for a new one")
 
 
@@ -354,11 +335,11 @@ def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = No
     if greeting is not None:
         encoded = encode_greeting(greeting)
         head = _GREETED + bytes([len(encoded)]) + encoded
-    return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + head + swarm_key + spec
+    return _OUR_PREFIX + head + swarm_key + spec
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
-    return _PREFIX.pack(_MAGIC, PROTOCOL_VERSION) + _REFUSED + f"{refusal.code} {refusal.reason}".encode()
+    return _OUR_PREFIX + _REFUSED + f"{refusal.code} {refusal.reason}".encode()
 
 
 def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:

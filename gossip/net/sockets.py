@@ -12,7 +12,13 @@ from zmq.utils.monitor import parse_monitor_message
 from gossip.net.flooding import FloodGuard
 from gossip.net.ledger import HEARTBEAT_INTERVAL_S, Ledger, frame_bytes
 from gossip.net.security import KeyPair
-from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.messages import (
+    BODY_BYTES_MAX,
+    CONTROL_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    QUEUE_MESSAGES,
+    Greeting,
+)
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
 # So that a flood of messages, or of their parts, cannot keep `poll` from returning.
@@ -44,22 +50,6 @@ HANDSHAKE_FAILURES = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL,
     zmq.EVENT_HANDSHAKE_FAILED_AUTH,
 )
-
-
-def open_monitored(
-    context: zmq.Context, kind: int, keys: KeyPair, events: int = zmq.EVENT_ALL
-) -> tuple[zmq.Socket, zmq.Socket]:
-    """A socket, and its monitor, which reports its events. Raises ZMQError where the process has no sockets left."""
-    opened = context.socket(kind)
-    try:
-        for option, value in _OPTIONS.items():
-            opened.setsockopt(option, value)
-        opened.curve_publickey = z85.encode(keys.public)
-        opened.curve_secretkey = z85.encode(keys.secret)
-        return opened, opened.get_monitor_socket(events)
-    except zmq.ZMQError:
-        opened.close(linger=0)  # left open it would keep the context from terminating
-        raise
 
 
 def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
@@ -126,22 +116,42 @@ def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
         yield event["event"], event["value"]
 
 
-def close_monitored(monitored: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
-    monitored.disable_monitor()
-    monitor.close(linger=0)
-    monitored.close(linger=int(linger_s * 1000))
+class LinkContext:
+    """What all links of one node share: its identity, one poller for their sockets, and the counts of what arrives.
 
-
-class Intake:
-    """Checks the size of each message, and records its bytes in the ledger, whether it is accepted or dropped.
-
-    guard: is told what was dropped.
+    kind_of: names received frames in the ledger.
     """
 
-    def __init__(self, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]) -> None:
-        self.ledger = ledger
+    def __init__(
+        self, keys: KeyPair, greeting: Greeting, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]
+    ) -> None:
+        self.keys, self.greeting, self.ledger, self._kind_of = keys, greeting, ledger, kind_of
         self.guard = FloodGuard()
-        self._kind_of = kind_of
+        self.poller = zmq.Poller()
+        self.zmq_context = zmq.Context()  # our own: the ZAP address exists once in each, and `term` ends all of it
+
+    def open(self, kind: int, events: int = zmq.EVENT_ALL) -> tuple[zmq.Socket, zmq.Socket]:
+        """A socket, and the monitor that reports its events; both are polled. Raises ZMQError if none is left."""
+        opened = self.zmq_context.socket(kind)
+        try:
+            for option, value in _OPTIONS.items():
+                opened.setsockopt(option, value)
+            opened.curve_publickey = z85.encode(self.keys.public)
+            opened.curve_secretkey = z85.encode(self.keys.secret)
+            monitor = opened.get_monitor_socket(events)
+        except zmq.ZMQError:
+            opened.close(linger=0)  # left open it would keep the context from terminating
+            raise
+        self.poller.register(opened, zmq.POLLIN)
+        self.poller.register(monitor, zmq.POLLIN)
+        return opened, monitor
+
+    def close(self, opened: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
+        self.poller.unregister(opened)
+        self.poller.unregister(monitor)
+        opened.disable_monitor()
+        monitor.close(linger=0)
+        opened.close(linger=int(linger_s * 1000))
 
     def receive(self, peer: bytes, message: Message) -> FramesReceived | FramesDropped:
         """Accept one frame (control) or two (payload), each within its limit. Anything else is dropped, with a code."""
@@ -156,6 +166,7 @@ class Intake:
         return FramesReceived(peer, frames)
 
     def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:
+        """Count the message in the ledger all the same, and charge it to its sender."""
         self.ledger.record("received", "dropped", message.wire_bytes)
         if peer:
             self.guard.on_useless(peer, code, message.wire_bytes, message.frame_count)

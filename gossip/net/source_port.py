@@ -7,7 +7,6 @@ one peer sees a node connect from, another can reach it, once the node connects 
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import socket
 
 from gossip.net import tcp
@@ -22,22 +21,12 @@ class SourcePort:
 
     def for_dial(self, number: str) -> int:
         """The port to dial IP:PORT from; 0 for any, where no router can lie between."""
-        host = ipaddress.ip_address(tcp.ip_of(number).partition("%")[0])
+        host = tcp.parse_ip(tcp.host_of(number))
         return 0 if host.is_loopback or host.is_link_local else self.port
 
     def close(self) -> None:
         if self._held is not None:
             self._held.close()
-
-
-def endpoint(number: str, source_port: int) -> str:
-    """What libzmq connects to, to reach IP:PORT from `source_port`; 0: from any port.
-
-    It names our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
-    """
-    host = tcp.ip_of(number)
-    ours = tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if source_port else ""
-    return f"tcp://{tcp.number_of((ours, source_port))};{number}" if ours else f"tcp://{number}"
 
 
 def _hold(family: int) -> socket.socket | None:

@@ -24,6 +24,8 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addr
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # between two checks of one connection
 
+IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+
 
 def checked_address(text: str) -> str:
     """`text` if it reads HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
@@ -43,22 +45,31 @@ def _shown(text: str) -> str:
     return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
 
 
-def ip_of(number: str) -> str:
-    """The IP address in IP:PORT, without brackets."""
-    return number.rpartition(":")[0].strip("[]")
+def host_of(address: str) -> str:
+    """The host in HOST:PORT, without brackets."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def parse_ip(host: str) -> IPAddress:
+    """Without brackets and interface. Raises ValueError. libzmq writes IPv4 as ::ffff:IP; that becomes IPv4 again."""
+    ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
+    return getattr(ip, "ipv4_mapped", None) or ip
+
+
+def host_text(ip: IPAddress) -> str:
+    """As it stands before a port: IPv6 in brackets."""
+    return f"[{ip}]" if ip.version == 6 else str(ip)
 
 
 def number_of(place: tuple) -> str:
-    """A socket address as IP:PORT, IPv6 in brackets and without its interface. libzmq writes IPv4 as ::ffff:IP."""
-    host = ipaddress.ip_address(place[0].partition("%")[0])
-    host = getattr(host, "ipv4_mapped", None) or host
-    return f"[{host}]:{place[1]}" if host.version == 6 else f"{host}:{place[1]}"
+    """A socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
+    return f"{host_text(parse_ip(place[0]))}:{place[1]}"
 
 
 def is_number(text: str) -> bool:
     """Does `text` read IP:PORT, and not name a host?"""
     try:
-        ipaddress.ip_address(ip_of(text))
+        ipaddress.ip_address(host_of(text))
     except ValueError:
         return False
     return is_address(text)
@@ -128,13 +139,10 @@ def cut(connection: Connection) -> None:
 
 def received_bytes(connection: Connection) -> int:
     """Bytes received over a connection so far; 0 if it is closed, or where the system does not say (Linux does)."""
-    try:
-        with shared(connection.fd) as ours:
-            if (ours.getsockname(), ours.getpeername()) != (connection.local, connection.remote):
-                return 0
+    with contextlib.suppress(OSError), shared(connection.fd) as ours:
+        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
             return bytes_received(ours)
-    except OSError:
-        return 0
+    return 0
 
 
 def missing_guards() -> str:

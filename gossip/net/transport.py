@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 import zmq
 
 from gossip import __version__
-from gossip.net import tcp
+from gossip.net import tcp, wire
 from gossip.net.accepting import LINGER_S
 from gossip.net.credentials import Credentials
 from gossip.net.dialing import Detour
@@ -37,7 +37,7 @@ from gossip.net.security import (
     make_hello,
     spec_hash,
 )
-from gossip.net.sockets import Intake
+from gossip.net.sockets import LinkContext
 from gossip.protocol.interface.messages import DEFAULT_CODEC, Greeting
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
@@ -45,7 +45,6 @@ from gossip.protocol.interface.wire_events import (
     FramesDropped,
     LinkDown,
     LinkUp,
-    PeerCutOff,
     WireEvent,
 )
 from gossip.spec import without_owner
@@ -54,10 +53,6 @@ from gossip.spec.experiment import backbone_in
 
 ADDRESSES_EVERY_S = 10.0  # how often it is checked whether this machine has other addresses than before
 WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbeats recorded, at least this often
-
-
-def _kind_by_shape(frames: Sequence[bytes]) -> str:
-    return "membership" if len(frames) == 1 else "exchange"
 
 
 class ZmqTransport:
@@ -72,7 +67,7 @@ class ZmqTransport:
         ledger: Ledger,
         *,
         advertise: str = "",
-        kind_of: Callable[[Sequence[bytes]], str] = _kind_by_shape,
+        kind_of: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
         clock: Callable[[], float] = time.perf_counter,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
@@ -86,7 +81,6 @@ class ZmqTransport:
         rule, codec: their names. Nodes with others get no link; a client has no rule, and may link to any node.
         """
         self.key = keys.public
-        self._greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
         advertise = typed_addresses(advertise)
         self.address = self._own = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._mapped = ""
@@ -95,23 +89,16 @@ class ZmqTransport:
         self._addresses_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
         self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
-        self._keys = keys
-        self._ledger = ledger
-        self._intake = Intake(ledger, kind_of)
         self._clock = clock
         self._wall_clock = wall_clock
         self._credentials = Credentials(wall_clock)
         self._spec = b""
 
-        self._context = zmq.Context()  # our own: the ZAP address exists once in each, and `close` ends all of it
-        self._poller = zmq.Poller()
-        self._incoming = Incoming(self._context, self._poller, keys, self._intake, self._greeting)
+        greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
+        self._context = LinkContext(keys, greeting, ledger, kind_of)
+        self._incoming = Incoming(self._context)
         self._outgoing = Outgoing(
             self._context,
-            self._poller,
-            keys,
-            self._intake,
-            self._greeting,
             incoming=self._incoming,
             credentials=self._credentials,
             detour=detour,
@@ -133,7 +120,7 @@ class ZmqTransport:
 
     def derived_secret(self, purpose: bytes) -> bytes:
         """32 bytes that follow from this node's secret key, for another purpose than links."""
-        return self._keys.derived(purpose)
+        return self._context.keys.derived(purpose)
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
         """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
@@ -224,14 +211,14 @@ class ZmqTransport:
         if is_queued is None:
             is_queued = self._incoming.send(peer, frames)
         if is_queued:
-            self._ledger.record("sent", kind, message_bytes(frames))
+            self._context.ledger.record("sent", kind, message_bytes(frames))
         return is_queued
 
     def close(self) -> None:
         """Close all links and sockets; queued messages get half a second to be sent. A second call does nothing."""
         self._outgoing.close(self._clock())
         self._incoming.close()
-        self._context.term()
+        self._context.zmq_context.term()
         self._wake_reader.close()
         self._wake_writer.close()
 
@@ -240,7 +227,7 @@ class ZmqTransport:
     def poll(self, timeout_s: float) -> list[WireEvent]:
         """What has happened since the last call, in order. Waits for the first event, `timeout_s` at most."""
         self._cut_off_floods()
-        ready = dict(self._poller.poll(self._wait_ms(timeout_s)))
+        ready = dict(self._context.poller.poll(self._wait_ms(timeout_s)))
         for fd in [fd for fd in self._watched if fd in ready]:
             self._watched[fd]()
         while self._soon:
@@ -268,7 +255,7 @@ class ZmqTransport:
     def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
         """Have `poll` call `on_readable` whenever `fd` can be read, its end included."""
         self._watched[fd] = on_readable
-        self._poller.register(fd, zmq.POLLIN)
+        self._context.poller.register(fd, zmq.POLLIN)
 
     def put_back(self, inputs: Sequence[WireEvent]) -> None:
         """Have the next `poll` return these first: for code that polls before the engine does."""
@@ -276,7 +263,7 @@ class ZmqTransport:
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int) -> None:
         """A message that `poll` returned turned out to be useless, for the reason `code`. Too many end the link."""
-        self._intake.guard.on_useless(peer, code, wire_bytes)
+        self._context.guard.on_useless(peer, code, wire_bytes)
 
     def ban(self, peer: bytes) -> None:
         """Close every link with this key, and never let it in again."""
@@ -313,9 +300,9 @@ class ZmqTransport:
                     self._inputs.append(event)
 
     def _cut_off_floods(self) -> None:
-        for verdict in self._intake.guard.judge(self._clock()):
+        for verdict in self._context.guard.judge(self._clock()):
             self._end_links(verdict.peer, 0, verdict.why)
-            self._inputs.append(PeerCutOff(verdict.peer, verdict.why, verdict.refused_s))
+            self._inputs.append(verdict)
 
     def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
         self._outgoing.hang_up(peer, self._clock(), linger_s)

@@ -5,14 +5,13 @@ libzmq makes the connection in each case, and then owns it, so no byte of a link
 
 from __future__ import annotations
 
+import socket
 from typing import NamedTuple
 
 import zmq
 
 from gossip.net import tcp
-from gossip.net.security import KeyPair
-from gossip.net.sockets import open_monitored
-from gossip.net.source_port import endpoint
+from gossip.net.sockets import LinkContext
 from gossip.protocol.interface.routes import Route
 
 # Pause after a router has answered a punch with a reset. The other end's SYN gets in only while ours is under way, so
@@ -35,18 +34,23 @@ class Way(NamedTuple):
     def punches(self, number: str) -> bool:
         return self.route is Route.PUNCHED and self.number == number
 
-    def open(self, context: zmq.Context, kind: int, keys: KeyPair) -> tuple[zmq.Socket, zmq.Socket]:
+    def open(self, context: LinkContext, kind: int) -> tuple[zmq.Socket, zmq.Socket]:
         """A socket for this way, and its monitor. Raises ZMQError where the process has no sockets left."""
         if self.route is not Route.PUNCHED:
-            return open_monitored(context, kind, keys)
-        opened, monitor = open_monitored(context, kind, keys, _BUT_RETRIES)
+            return context.open(kind)
+        opened, monitor = context.open(kind, _BUT_RETRIES)
         opened.reconnect_ivl = RETRY_MS
         return opened, monitor
 
-    def connect(self, socket: zmq.Socket) -> None:
+    def connect(self, opened: zmq.Socket) -> None:
         """Raises ZMQError if libzmq cannot dial the number."""
-        if not self.is_idle:
-            socket.connect(endpoint(self.number, self.source_port))
+        if self.is_idle:
+            return
+        # Our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
+        host = tcp.host_of(self.number)
+        ours = tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if self.source_port else ""
+        source = f"{tcp.number_of((ours, self.source_port))};" if ours else ""
+        opened.connect(f"tcp://{source}{self.number}")
 
     def on_connected(self, connection: tcp.Connection | None) -> None:
         """Send the opening, if there is one.

@@ -60,7 +60,10 @@ _KINDS: tuple[type[Message], ...] = (
     messages.IntroductionRequest,
     messages.Introduction,
 )
-_ABOUT_DATA = (messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest)
+_TRAFFIC_OF_MESSAGE: dict[type, str] = {
+    **dict.fromkeys((messages.FragmentRequest, messages.WorkRequest), "state"),
+    **dict.fromkeys((messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest), "data"),
+}
 _TRAFFIC_OF: dict[int, str] = {
     PayloadKind.FRAGMENT: "state",
     PayloadKind.WORK: "state",
@@ -81,6 +84,7 @@ _REQUIRED = {
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
 _PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
 _UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # with a number that answers no request
+_UNREADABLE = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")
 
@@ -124,9 +128,7 @@ def decode_message(frame: bytes) -> Message:
         return _build(_KINDS[number], fields) if number < len(_KINDS) else messages.Unknown()
     except PeerError:
         raise
-    except (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError) as error:
-        raise PeerError("DECODE_FAILED", f"control frame: {error!s:.200}") from error
-    except msgpack.exceptions.UnpackException as error:
+    except _UNREADABLE as error:
         raise PeerError("DECODE_FAILED", f"control frame: {error!s:.200}") from error
 
 
@@ -167,24 +169,19 @@ def decode_greeting(data: bytes) -> Greeting:
     """Raises PeerError (DECODE_FAILED)."""
     try:
         return msgspec.convert(_named(Greeting, _list(msgpack.unpackb(data))), Greeting, strict=True)
-    except (ValueError, TypeError, msgspec.ValidationError, msgpack.exceptions.UnpackException) as error:
+    except _UNREADABLE as error:
         raise PeerError("DECODE_FAILED", f"greeting: {error!s:.200}") from error
 
 
 def kind_of_message(message: Message) -> str:
     """The kind of traffic under which the ledger counts `message`."""
-    if isinstance(message, messages.FragmentRequest | messages.WorkRequest):
-        return "state"
     if isinstance(message, messages.Refusal):
         return kind_of_payload(message.kind)
-    return "data" if isinstance(message, _ABOUT_DATA) else "membership"
+    return _TRAFFIC_OF_MESSAGE.get(type(message), "membership")
 
 
 def kind_of_payload(kind: int) -> str:
     return _TRAFFIC_OF.get(kind, "exchange")
-
-
-_PAYLOADS = {bytes([kind]): kind_of_payload(kind) for kind in PayloadKind}
 
 
 def _packed(update: messages.Update) -> bytes:
@@ -240,13 +237,10 @@ def kind_of_frames(frames: Sequence[bytes]) -> str:
 
     Unknown kinds count as membership, since their bytes have to be counted too.
     """
+    first = frames[0]
     if len(frames) == 2:
-        return _PAYLOADS.get(frames[0][1:2], "exchange")
-    number = frames[0][2] if len(frames[0]) > 2 else 0
-    if number in (_NUMBER_OF[messages.FragmentRequest], _NUMBER_OF[messages.WorkRequest]):
-        return "state"
-    if number in map(_NUMBER_OF.get, _ABOUT_DATA):
-        return "data"
-    if number == _NUMBER_OF[messages.Refusal] and len(frames[0]) > 3:
-        return _PAYLOADS.get(frames[0][3:4], "exchange")
-    return "membership"
+        return kind_of_payload(first[1]) if len(first) > 1 else "exchange"
+    kind = _KINDS[first[2]] if len(first) > 2 and first[2] < len(_KINDS) else messages.Unknown
+    if kind is messages.Refusal and len(first) > 3:
+        return kind_of_payload(first[3])
+    return _TRAFFIC_OF_MESSAGE.get(kind, "membership")

@@ -17,8 +17,11 @@ import pytest
 
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair
+from gossip.net.sockets import LinkContext
 from gossip.net.tickets import Ticket, mint
 from gossip.net.transport import ZmqTransport
+from gossip.net.wire import kind_of_frames
+from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.wire_events import WireEvent
 
 # What takes milliseconds, on a machine that others use too. Whatever must not be waited for takes twice as long.
@@ -58,6 +61,14 @@ class LoopbackNode(ZmqTransport):
 
 
 MakeNode = Callable[..., LoopbackNode]
+
+
+@contextlib.contextmanager
+def link_context() -> Iterator[LinkContext]:
+    """For sockets without a transport."""
+    context = LinkContext(KeyPair.new(), NO_GREETING, Ledger(), kind_of_frames)
+    with context.zmq_context:
+        yield context
 
 
 def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = BUSY_S) -> None:

@@ -128,7 +128,7 @@ def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
     call(a, b)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
     poll_until(lambda: a.all(LinkDown), a, b)
-    guard, now = b._intake.guard, b._clock()
+    guard, now = b._context.guard, b._clock()
     assert not guard.allows_link("192.0.2.7", now) and guard.allows_link("127.0.0.1", now)
 
 

@@ -64,7 +64,7 @@ class Loopback(Ground):
         return self._hosts[-1]
 
     def until(self, is_done: Callable[[], object]) -> None:
-        poll_until(is_done, *[host.transport for host in self._hosts if not host.transport._context.closed])
+        poll_until(is_done, *[host.transport for host in self._hosts if not host.transport._context.zmq_context.closed])
 
     def close(self) -> None:
         for host in self._hosts:

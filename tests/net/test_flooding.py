@@ -181,7 +181,7 @@ def test_an_address_with_too_many_links_gets_no_more_and_keeps_those(
 ) -> None:
     node, member, late = make_node(), make_node(), make_node()
     connect(member, node)
-    monkeypatch.setattr(node._intake.guard, "allows_link", lambda host, now: False)
+    monkeypatch.setattr(node._context.guard, "allows_link", lambda host, now: False)
     late.dial(node.key, node.address)
     poll_until(lambda: late.all(LinkRefused), node, late)
     assert node.dropped["TOO_MANY_LINKS"] == 1 and node.is_up(member.key)
@@ -217,7 +217,7 @@ def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) 
 def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flooding, "CLOSED_S", 0.5)
     node, late = make_node(), make_node()
-    guard = node._intake.guard
+    guard = node._context.guard
     while guard.allows_link("127.0.0.1", time.perf_counter()):
         pass
     poll_until(lambda: node._incoming.listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]

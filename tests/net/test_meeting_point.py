@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 import zmq
+from loopback import link_context
 from zmq.utils.monitor import recv_monitor_message
 
 from gossip.errors import NetworkError
@@ -24,7 +25,6 @@ from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
 from gossip.net.security import KeyPair
-from gossip.net.sockets import close_monitored, open_monitored
 from gossip.net.tcp import shared
 
 PATIENCE_S = 10.0
@@ -172,11 +172,11 @@ def test_a_source_port_that_is_taken_gives_way_to_any(scene: Scene) -> None:
 
 
 def test_libzmq_links_through_the_relay_with_curve(scene: Scene) -> None:
-    point, context, keys = scene.open(), scene.stack.enter_context(zmq.Context()), KeyPair.new()
-    dealer, router = open_monitored(context, zmq.DEALER, KeyPair.new()), open_monitored(context, zmq.ROUTER, keys)
-    dealer[0].curve_serverkey, router[0].curve_server = keys.public, True
-    for (end, monitor), offer in zip((dealer, router), scene.offers(), strict=True):
-        scene.stack.callback(close_monitored, end, monitor, 0)
+    point, contexts = scene.open(), [scene.stack.enter_context(link_context()) for _ in range(2)]
+    dealer, router = contexts[0].open(zmq.DEALER), contexts[1].open(zmq.ROUTER)
+    dealer[0].curve_serverkey, router[0].curve_server = contexts[1].keys.public, True
+    for context, (end, monitor), offer in zip(contexts, (dealer, router), scene.offers(), strict=True):
+        scene.stack.callback(context.close, end, monitor, 0)
         end.rcvtimeo = int(PATIENCE_S * 1000)
         end.connect(f"tcp://{offer.proxy}")
         assert monitor.poll(int(PATIENCE_S * 1000))

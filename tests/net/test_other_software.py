@@ -139,7 +139,7 @@ def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode],
 def test_a_dial_that_gets_no_further_socket_ends(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
     """Each number takes sockets of its own, and a process may have only so many."""
     node = make_node(listens=False)
-    node._context.max_sockets = 3  # one dial's
+    node._context.zmq_context.max_sockets = 3  # one dial's
     node.dial(b"k" * 32, f"moved.example:{closed_port()}")
     poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]

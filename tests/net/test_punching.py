@@ -157,7 +157,7 @@ def test_an_endless_message_over_a_punched_link_is_noticed(
 def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, crossing: Crossing) -> None:
     before, b = make_node(), make_node()
     connect(before, b)
-    restarted = make_node(keys=before._keys)
+    restarted = make_node(keys=before._context.keys)
     punch(restarted, b, crossing)
     assert b.all(LinkDown) == [LinkDown(before.key, REPLACED)]
     assert [event.route for event in b.all(LinkUp)] == [Route.DIALED, Route.PUNCHED]

@@ -13,8 +13,16 @@ from pathlib import Path
 
 import psutil
 import pytest
-import zmq
-from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
+from loopback import (
+    BUSY_S,
+    LoopbackNode,
+    MakeNode,
+    closed_address,
+    connect,
+    link_context,
+    poll_until,
+    swallowing_address,
+)
 
 from gossip.net import dialing
 from gossip.net.attempts import Attempts, Detour
@@ -254,18 +262,18 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
 
 def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
     """Half of a dial's time is too short for it over a slow connection; a peer that answers directly needs none."""
-    context, poller, keys, shares, led = zmq.Context(), zmq.Poller(), KeyPair.new(), [], []
+    shares, led = [], []
 
     def lead(number: str) -> str:
         led.append(number)
         return closed_address()
 
     detour = Detour(lead)
-    for _ in range(4):
-        attempts = Attempts(context, poller, keys, b"p" * 32, detour)
-        attempts.begin([closed_address()])
-        shares.append(attempts.share)
-        attempts.try_next()
-        attempts.close(0)
-    context.term()
+    with link_context() as context:
+        for _ in range(4):
+            attempts = Attempts(context, b"p" * 32, detour)
+            attempts.begin([closed_address()])
+            shares.append(attempts.share)
+            attempts.try_next()
+            attempts.close(0)
     assert shares == [0.5, 1.0, 0.5, 1.0] and led == [closed_address()] * 4

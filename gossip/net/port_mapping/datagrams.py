@@ -6,8 +6,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import NoAnswerError
+from gossip.net.port_mapping.interface import Gateway, NoAnswerError
 
 _TRIES = 3
 _DATAGRAM_BYTES_MAX = 2048  # PCP allows 1,100; an answer to a UPnP search has about 400

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from typing import NamedTuple
 
 from gossip.net.interfaces import outgoing_address, vpn_interface
-from gossip.net.port_mapping.interface import MappingError, WrongRouterError
+from gossip.net.port_mapping.interface import Gateway, MappingError, WrongRouterError
 from gossip.net.tcp import source_address
 from gossip.net.virtual_networks import virtual_network
 from gossip.platforms.network import gateway_address
-
-
-class Gateway(NamedTuple):
-    """A router's IPv4 address, and where it takes requests."""
-
-    host: str
-    pcp_port: int = 5351  # NAT-PMP's too
-    ssdp_port: int = 1900
-    ssdp_group: str | None = "239.255.255.250"  # None: search by unicast alone
 
 
 def default_gateway() -> Gateway:

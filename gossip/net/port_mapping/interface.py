@@ -1,11 +1,22 @@
-"""What the three protocols have in common: a client, the lease that it gets, and the ways in which it fails."""
+"""What the three protocols have in common: the router, a client, the lease that it gets, and how it fails."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from ipaddress import IPv4Address
-from typing import NamedTuple, Protocol
+from typing import ClassVar, NamedTuple
 
 from gossip.errors import NetworkError
+
+
+class Gateway(NamedTuple):
+    """A router's IPv4 address, and where it takes requests."""
+
+    host: str
+    pcp_port: int = 5351  # NAT-PMP's too
+    ssdp_port: int = 1900
+    ssdp_group: str | None = "239.255.255.250"  # None: search by unicast alone
 
 
 class Lease(NamedTuple):
@@ -20,14 +31,20 @@ class Lease(NamedTuple):
         return f"{self.host}:{self.port}"
 
 
-class Client(Protocol):
+@dataclass
+class Client(ABC):
     """Maps one port of this machine at one router. Both methods raise MappingError."""
 
-    protocol: str
+    protocol: ClassVar[str]
+    gateway: Gateway
+    port: int
+    timeout_s: float
 
+    @abstractmethod
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         """Create or renew the mapping. The router may grant another port and another lifetime."""
 
+    @abstractmethod
     def remove(self) -> None:
         """Remove the mapping that `request` made last."""
 

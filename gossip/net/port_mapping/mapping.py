@@ -68,7 +68,7 @@ class PortMapping:
         self._find_gateway = find_gateway
         self._timing = timing or Timing()
         self._nonce = secret[:NONCE_BYTES] or secrets.token_bytes(NONCE_BYTES)
-        self._held: tuple[Gateway, Client] | None = None
+        self._held: Client | None = None  # the one that holds the mapping
         self._first: Future[str] = Future()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="port-mapping", daemon=True)
@@ -125,7 +125,7 @@ class PortMapping:
             wait_s = (expires_at - time.perf_counter()) / 2 if address else 2 * wait_s
             wait_s = min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)
         if self._held:
-            _remove(self._held[1])
+            _remove(self._held)
 
     def _map(self) -> Lease:
         """A lease from the first protocol that grants one. Raises MappingError."""
@@ -143,7 +143,7 @@ class PortMapping:
             except MappingError as error:
                 refusals.append(str(error))
             else:
-                self._held, self._outside_port, self.protocol = (gateway, client), lease.port, client.protocol
+                self._held, self._outside_port, self.protocol = client, lease.port, client.protocol
                 return lease
         if refusals:
             raise MappingError(f"the router at {gateway.host} refused ({', '.join(refusals)})")
@@ -153,7 +153,7 @@ class PortMapping:
 
     def _clients(self, gateway: Gateway) -> list[Client]:
         """The one that holds the mapping, then new ones: a restarted router may have other protocols and ports."""
-        held = [self._held[1]] if self._held and self._held[0] == gateway else []
+        held = [self._held] if self._held and self._held.gateway == gateway else []
         given = (gateway, self._port, self._timing.answer_s)
         return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]
 

@@ -9,8 +9,7 @@ import struct
 from ipaddress import IPv4Address
 
 from gossip.net.port_mapping.datagrams import ask
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import Lease, MappingError, require_public
+from gossip.net.port_mapping.interface import Client, Lease, MappingError, require_public
 
 _VERSION, _ADDRESS, _MAP_TCP, _RESPONSE = 0, 0, 2, 0x80
 _MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
@@ -25,15 +24,10 @@ _RESULTS = {  # section 3.5
 }
 
 
-class NatPmpClient:
+class NatPmpClient(Client):
     """See `Client`."""
 
     protocol = "NAT-PMP"
-
-    def __init__(self, gateway: Gateway, port: int, timeout_s: float) -> None:
-        self._gateway = gateway
-        self._port = port
-        self._timeout_s = timeout_s
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         (number,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
@@ -47,8 +41,8 @@ class NatPmpClient:
         self._map(outside_port=0, lifetime_s=0)
 
     def _map(self, outside_port: int, lifetime_s: int) -> tuple[int, ...]:
-        request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self._port, outside_port, lifetime_s)
-        return self._ask(request, _MAPPING, begins_with=self._port.to_bytes(2))
+        request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self.port, outside_port, lifetime_s)
+        return self._ask(request, _MAPPING, begins_with=self.port.to_bytes(2))
 
     def _ask(self, request: bytes, body: struct.Struct, begins_with: bytes = b"") -> tuple[int, ...]:
         """The fields of the answer's `body`. A refusal may come without one."""
@@ -60,7 +54,7 @@ class NatPmpClient:
             has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(begins_with, _HEADER.size)
             return (version, opcode) == (_VERSION, _RESPONSE | request[1]) and (result != 0 or has_body)
 
-        answer = ask(self._gateway, request, is_answer, self._timeout_s)
+        answer = ask(self.gateway, request, is_answer, self.timeout_s)
         _, _, result = _HEADER.unpack_from(answer)
         if result:
             raise MappingError(f"NAT-PMP: {_RESULTS.get(result, f'error {result}')}")

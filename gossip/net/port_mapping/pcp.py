@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import socket
 import struct
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
 from gossip.net.port_mapping.datagrams import ask
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import Lease, MappingError, NoAnswerError
+from gossip.net.port_mapping.interface import Client, Lease, MappingError, NoAnswerError
 from gossip.net.tcp import source_address
 
 NONCE_BYTES = 12
@@ -28,16 +28,12 @@ _RESULTS = {  # section 7.4
 }
 
 
-class PcpClient:
+@dataclass
+class PcpClient(Client):
     """See `Client`. The router lets only requests with the same `nonce` renew or remove a mapping."""
 
     protocol = "PCP"
-
-    def __init__(self, gateway: Gateway, port: int, timeout_s: float, nonce: bytes) -> None:
-        self._gateway = gateway
-        self._port = port
-        self._timeout_s = timeout_s
-        self._nonce = nonce
+    nonce: bytes
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         answer = self._map(outside_port, lifetime_s)
@@ -51,12 +47,12 @@ class PcpClient:
         self._map(outside_port=0, lifetime_s=0)
 
     def _map(self, outside_port: int, lifetime_s: int) -> bytes:
-        own = source_address(socket.AF_INET, self._gateway.host) or "0.0.0.0"
+        own = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
         request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(own))
-        request += _MAPPING.pack(self._nonce, socket.IPPROTO_TCP, self._port, outside_port, _as_ipv6("0.0.0.0"))
-        answer = ask(self._gateway, request, lambda one: _is_other_version(one) or self._is_ours(one), self._timeout_s)
+        request += _MAPPING.pack(self.nonce, socket.IPPROTO_TCP, self.port, outside_port, _as_ipv6("0.0.0.0"))
+        answer = ask(self.gateway, request, lambda one: _is_other_version(one) or self._is_ours(one), self.timeout_s)
         if _is_other_version(answer):
-            raise NoAnswerError(f"the router at {self._gateway.host} does not speak PCP")
+            raise NoAnswerError(f"the router at {self.gateway.host} does not speak PCP")
         _, _, result, _ = _RESPONSE_HEADER.unpack_from(answer)
         if result:
             raise MappingError(f"PCP: {_RESULTS.get(result, f'error {result}')}")
@@ -67,7 +63,7 @@ class PcpClient:
             return False
         version, opcode, _, _ = _RESPONSE_HEADER.unpack_from(answer)
         nonce, protocol, port, _, _ = _MAPPING.unpack_from(answer, _RESPONSE_HEADER.size)
-        expected = (_VERSION, _RESPONSE | _MAP, self._nonce, socket.IPPROTO_TCP, self._port)
+        expected = (_VERSION, _RESPONSE | _MAP, self.nonce, socket.IPPROTO_TCP, self.port)
         return (version, opcode, nonce, protocol, port) == expected
 
 

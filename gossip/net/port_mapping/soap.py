@@ -13,8 +13,7 @@ import re
 from typing import NamedTuple
 from urllib.parse import urljoin
 
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import MappingError, NoAnswerError
+from gossip.net.port_mapping.interface import Gateway, MappingError, NoAnswerError
 from gossip.net.port_mapping.ssdp import is_on
 
 _TIMEOUT_S = 10.0  # for one connect or read

@@ -7,8 +7,7 @@ import re
 import socket
 
 from gossip.net.port_mapping.datagrams import answers
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import NoAnswerError
+from gossip.net.port_mapping.interface import Gateway, NoAnswerError
 from gossip.net.tcp import source_address
 
 _DEVICE = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # later versions answer to it too

@@ -6,8 +6,7 @@ import random
 import socket
 from ipaddress import IPv4Address
 
-from gossip.net.port_mapping.gateway import Gateway
-from gossip.net.port_mapping.interface import Lease, MappingError, NoPublicAddressError, require_public
+from gossip.net.port_mapping.interface import Client, Gateway, Lease, MappingError, NoPublicAddressError, require_public
 from gossip.net.port_mapping.soap import RefusedError, Service, services
 from gossip.net.port_mapping.ssdp import find_description
 from gossip.net.tcp import source_address
@@ -19,24 +18,22 @@ _MAY_NEED_PERMANENT = ("725", "402", "501")
 _CONFLICT = "718"
 
 
-class UpnpClient:
+class UpnpClient(Client):
     """See `Client`. `timeout_s` limits the search; a router that stalls an HTTP request can block for longer."""
 
     protocol = "UPnP"
 
     def __init__(self, gateway: Gateway, port: int, timeout_s: float) -> None:
-        self._gateway = gateway
-        self._port = port
-        self._timeout_s = timeout_s
+        super().__init__(gateway, port, timeout_s)
         self._services: list[Service] = []
         self._service = Service("", "")  # the one in use
         self._own_host = ""
         self._outside_port = 0  # 0 until one is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        self._services = self._services or services(self._gateway, find_description(self._gateway, self._timeout_s))
+        self._services = self._services or services(self.gateway, find_description(self.gateway, self.timeout_s))
         self._service, host = _connected(self._services)
-        self._own_host = source_address(socket.AF_INET, self._gateway.host)
+        self._own_host = source_address(socket.AF_INET, self.gateway.host)
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
             try:
@@ -71,10 +68,10 @@ class UpnpClient:
             return False
         is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
         inside = entry["NewInternalClient"], entry.get("NewInternalPort")
-        return inside != (self._own_host, str(self._port)) or not is_by_gossip
+        return inside != (self._own_host, str(self.port)) or not is_by_gossip
 
     def _add(self, port: int, lifetime_s: int, *, may_replace: bool = True) -> None:
-        inside = {"NewInternalPort": self._port, "NewInternalClient": self._own_host, "NewEnabled": 1}
+        inside = {"NewInternalPort": self.port, "NewInternalClient": self._own_host, "NewEnabled": 1}
         try:
             self._call(
                 "AddPortMapping", port, **inside, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
