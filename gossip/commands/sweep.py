@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from gossip.commands import data, experiments
-from gossip.commands.options import part, warm_up
+from gossip.commands.options import FILE, FOLDER, PATH, as_json, data_dir, flag, option, part, warm_up
+from gossip.commands.output import print_json, say
 from gossip.errors import GossipError, SpecError, writing_to
-from gossip.platforms import shell
 from gossip.platforms.limits import available_cores
-
-if TYPE_CHECKING:
-    from gossip.apps.sweep.folder import SweepFolder
-    from gossip.apps.sweep.ranking import Row
 
 
 class _RunByDefault(click.Group):
@@ -46,7 +43,7 @@ def worker() -> None:
     serve()
 
 
-def _jobs(context: click.Context, option: click.Parameter, text: str) -> int:
+def _jobs(text: str) -> int:
     if text == "auto":
         return available_cores()
     if text.isascii() and text.isdigit() and 1 <= int(text) <= 1024:
@@ -55,61 +52,42 @@ def _jobs(context: click.Context, option: click.Parameter, text: str) -> int:
 
 
 @sweep.command()
-@click.argument("spec", type=click.Path(path_type=Path))
-@click.option(
-    "--grid",
-    "grid_words",
+@click.argument("spec", type=PATH)
+@option(
+    "--grid KEY=VALUES",
+    "A key of the experiment file and the values to try, such as train.batch=32,64; repeatable. With --random "
+    "also a range, such as train.learning_rate=1e-3..1.",
+    name="grid_words",
     multiple=True,
-    metavar="KEY=VALUES",
-    help=(
-        "A key of the experiment file and the values to try, such as train.batch=32,64; repeatable. With --random "
-        "also a range, such as train.learning_rate=1e-3..1."
-    ),
 )
-@click.option(
+@option(
     "--random",
+    "Try this many random combinations instead of all. Ranges are drawn log-uniformly.",
     type=click.IntRange(1, 10_000),
-    help="Try this many random combinations instead of all. Ranges are drawn log-uniformly.",
 )
-@click.option(
-    "--sample", metavar="PART", help='Train on a part of the data: "10%", or a number of samples such as 2000.'
-)
-@click.option(
+@option("--sample PART", 'Train on a part of the data: "10%", or a number of samples such as 2000.', read=part)
+@option(
     "--samples",
+    "Number of samples that each trial trains on.  [default: as many epochs as in SPEC]",
     type=click.IntRange(1, 10**15),
-    help="Number of samples that each trial trains on.  [default: as many epochs as in SPEC]",
 )
-@click.option(
+@option(
     "--seeds",
+    "Train each trial with this many seeds, and show mean and spread.  [default: 1]",
     type=click.IntRange(1, 100),
-    help="Train each trial with this many seeds, and show mean and spread.  [default: 1]",
 )
-@click.option(
+@flag(
     "--stop-early",
-    is_flag=True,
+    "After a third of its samples, stop a trial that is worse than the median of the others at that point.",
     default=None,
-    help="After a third of its samples, stop a trial that is worse than the median of the others at that point.",
 )
-@click.option(
-    "--jobs", default="auto", show_default=True, callback=_jobs, help="Number of trials to run at once, one core each."
-)
-@click.option(
-    "--folder",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for the trials.  [default: runs/NAME-sweep]",
-)
+@option("--jobs", "Number of trials to run at once, one core each.", default="auto", read=_jobs)
+@option("--folder", "Folder for the trials.  [default: runs/NAME-sweep]", type=FOLDER)
 @data.backbone
-@click.option("--data-dir", default="", help="Folder that holds the data files.")
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
+@data_dir
+@as_json
 def run(
-    spec: Path,
-    grid_words: tuple[str, ...],
-    jobs: int,
-    folder: Path | None,
-    backbone: str,
-    data_dir: str,
-    as_json: bool,
-    **given: Any,
+    spec: Path, grid_words: tuple[str, ...], jobs: int, folder: Path | None, backbone: str, data_dir: str, **given: Any
 ) -> None:
     """Train with each combination of settings.
 
@@ -133,13 +111,10 @@ def run(
     from gossip.apps.sweep.trials import trials_of
     from gossip.commands.sweep_console import SweepConsole
     from gossip.data.store import load_dataset
-    from gossip.observe import strict_json
+    from gossip.ui.console import counted
 
-    if given["sample"] is not None:
-        given["sample"] = part(given["sample"])
     request = read_sweep(spec, grid_words, {key: value for key, value in given.items() if value is not None}, backbone)
-    if request.note:
-        click.echo(request.note, err=True)
+    say(request.note, err=True)
     saved = request.base.shared()
     if (current := experiments.current(saved)) is not saved:
         changes = {**request.base.changes, "data.recipe": current.data.recipe}
@@ -148,97 +123,34 @@ def run(
     experiment = base.shared().on_this_machine(data_dir=data_dir)
     data_dir = experiment.node.data_dir if base is request.base else ""  # features are in the cache
     load_dataset(experiment.recipe, data_dir)
-    sweep_folder = open_folder(folder or Path("runs") / f"{experiment.name}-sweep", base)
-    try:
+    with closing(open_folder(folder or Path("runs") / f"{experiment.name}-sweep", base)) as sweep_folder:
         if not request.stop_early:  # trials that an earlier command stopped early are trained to their end
-            sweep_folder.records = {
-                key: record for key, record in sweep_folder.records.items() if record["end"] != "stopped"
-            }
+            sweep_folder.records = {key: each for key, each in sweep_folder.records.items() if each.state != "stopped"}
         rows = sweep_folder.keep(request.points)
         trials = trials_of(rows, request.seed, request.seeds)
         shared = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
             pool = Pool(shared, min(jobs, len(trials)), sweep_folder.path)
             active = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
-            _say_what(console.say, sweep_folder, base, active.ended, len(trials), pool.size)
-            if not active.is_whole:
+            console.show_plan(active)
+            if active.unsaved:
                 warm_up("sweep")  # once here, or every worker would compile
                 active.run()
-        found = active.standings()
-        console.show(found, f"{experiment.name}, best first")
-        _say_best(console.say, sweep_folder, found)
-        if as_json:
-            click.echo(strict_json(_result(sweep_folder, found, base, active.is_whole)))
-    finally:
-        sweep_folder.close()
-    _refuse(active, sweep_folder)
-
-
-def _say_what(say: Any, folder: SweepFolder, base: Any, ended: int, trials: int, jobs: int) -> None:
-    from gossip.apps.sweep.trial import samples_to_learn, validation_size
-    from gossip.ui.console import counted
-
-    experiment = base.shared()
-    learnt, held_out = samples_to_learn(experiment), validation_size(experiment)
-    say(f"folder {folder.path}" + (f": {ended} of {trials} trials are done already" if ended else ""))
-    say(
-        f"{counted(trials, 'trial')}, {jobs} at a time: each trains on {learnt:,} of "
-        f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.budget_of(experiment):,}"
-    )
-    say(f"validated on {held_out:,} other training samples, the same for all trials; the test set is not used")
-    if experiment.train.class_weights == "balanced":
-        say("the classes are weighted: where they are skewed, each accuracy is the balanced one, the mean over them")
-
-
-def _say_best(say: Any, folder: SweepFolder, rows: list[Row]) -> None:
-    from gossip.commands.sweep_console import values_of
-
-    if rows and rows[0].state == "finished" and rows[0].accuracy is not None:
-        best = rows[0]
-        say(f"best: trial {best.number}, {values_of(best.point)}: {best.accuracy:.2%}")
-        say(
-            f"save it as an experiment file with\n  gossip sweep promote {shell.quote(folder.path)} "
-            f"{folder.base.path.stem}-best.toml --trial {best.number}"
-        )
-
-
-def _result(folder: SweepFolder, rows: list[Row], base: Any, is_whole: bool) -> dict[str, Any]:
-    from gossip.apps.sweep.trial import samples_to_learn, validation_size
-
-    experiment = base.shared()
-    best = rows[0].number if rows and rows[0].state == "finished" else None
-    return {
-        "folder": str(folder.path),
-        "is_whole": is_whole,
-        "best": best,
-        "rows": [row.to_json() for row in rows],
-        "validation_samples": validation_size(experiment),
-        "training_samples": samples_to_learn(experiment),
-        "samples": base.budget_of(experiment),
-    }
-
-
-def _refuse(active: Any, folder: SweepFolder) -> None:
-    """End the command with an error unless every trial has ended.
-
-    Raises SystemExit where a signal stopped the sweep, GossipError where trials failed.
-    """
-    from gossip.ui.console import counted
-
-    left = sum(trial.key not in folder.records for trial in active.trials)
+        console.show(active.standings(), f"{experiment.name}, best first")
+        console.show_best(active)
+        print_json(active.result())
+    left = counted(active.unsaved, "trial")
     if active.stopped_by:
-        click.echo(f"gossip: stopped; {counted(left, 'trial')} to go; run the same command again to continue", err=True)
+        click.echo(f"gossip: stopped; {left} to go; run the same command again to continue", err=True)
         sys.exit(128 + active.stopped_by)
-    if left:
-        raise GossipError(
-            f"{counted(left, 'trial')} failed; the same command tries again; more in {folder.path}/worker-*.log"
-        )
+    if active.unsaved:
+        raise GossipError(f"{left} failed; the same command tries again; more in {sweep_folder.path}/worker-*.log")
 
 
 @sweep.command()
-@click.argument("folder", type=click.Path(path_type=Path))
-@click.argument("out", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--trial", type=click.IntRange(min=1), help="Number of the trial in the table.  [default: the best]")
+@click.argument("folder", type=PATH)
+@click.argument("out", type=FILE)
+@option("--trial", "Number of the trial in the table.  [default: the best]", type=click.IntRange(min=1))
 def promote(folder: Path, out: Path, trial: int | None) -> None:
     """Write the best settings to a new experiment file.
 
@@ -248,12 +160,12 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     """
     from gossip.apps.sweep.folder import read_folder
     from gossip.apps.sweep.promote import promoted
-    from gossip.apps.sweep.ranking import progress_of, ranking
+    from gossip.apps.sweep.ranking import ranking
     from gossip.commands.sweep_console import values_of
     from gossip.observe import write_atomically
 
     sweep_folder = read_folder(folder)
-    rows = ranking(sweep_folder.rows, map(progress_of, sweep_folder.records.values()))
+    rows = ranking(sweep_folder.rows, sweep_folder.records.values())
     if trial is None and not (rows and rows[0].state == "finished"):
         raise SpecError(f"{folder}: no trial has finished yet; go on with the sweep, or give --trial N")
     chosen = next((row for row in rows if trial in (None, row.number)), None)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.live import Live
 from rich.text import Text
 
 from gossip.apps.sweep.early_stopping import EVALUATIONS
-from gossip.ui.console import Cell, printable, table_that_fits
-
-if TYPE_CHECKING:
-    from gossip.apps.sweep.ranking import Progress, Row
-    from gossip.apps.sweep.sweep import Sweep
+from gossip.apps.sweep.ranking import Progress, Row
+from gossip.apps.sweep.sweep import Sweep
+from gossip.apps.sweep.trial import samples_to_learn, validation_size
+from gossip.platforms import shell
+from gossip.ui.console import Cell, counted, printable, table_that_fits
 
 COLOURS = {"finished": "", "stopped": "yellow", "running": "green", "waiting": "dim"}
 LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal and no trial ends
@@ -44,6 +44,23 @@ class SweepConsole:
     def say(self, line: str) -> None:
         self._console.print(printable(line), markup=False, emoji=False, soft_wrap=True)
 
+    def show_plan(self, sweep: Sweep) -> None:
+        """Say what is about to be trained, and how it is measured."""
+        base, trials = sweep.folder.base, len(sweep.trials)
+        experiment = base.shared()
+        learnt, held_out = samples_to_learn(experiment), validation_size(experiment)
+        done = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
+        self.say(f"folder {sweep.folder.path}{done}")
+        self.say(
+            f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {learnt:,} of "
+            f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.budget_of(experiment):,}"
+        )
+        self.say(f"validated on {held_out:,} other training samples, the same for all trials; the test set is not used")
+        if experiment.train.class_weights == "balanced":
+            self.say(
+                "the classes are weighted: where they are skewed, each accuracy is the balanced one, the mean over them"
+            )
+
     def on_change(self, sweep: Sweep, ended: Progress | None) -> None:
         """A trial has begun or was evaluated; or, where `ended` is given, that trial has ended."""
         self._sweep = sweep
@@ -51,7 +68,8 @@ class SweepConsole:
             self._live.start()
         elif ended is not None:
             self._line_at = time.perf_counter() + LINE_EVERY_S
-            self.say(f"{sweep.ended} of {len(sweep.trials)}: {one_line(ended, with_seed=_has_seeds(sweep))}")
+            with_seed = len(sweep.trials) > len(sweep.rows)
+            self.say(f"{sweep.ended} of {len(sweep.trials)}: {one_line(ended, with_seed)}")
         elif time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + LINE_EVERY_S
             self.say(f"{sweep.ended} of {len(sweep.trials)}; {', '.join(map(how_far, sweep.running()))}")
@@ -75,9 +93,14 @@ class SweepConsole:
             if row.why:
                 self.say(f"trial {row.number} {row.state}: {row.why}")
 
-
-def _has_seeds(sweep: Sweep) -> bool:
-    return len({trial.seed for trial in sweep.trials}) > 1
+    def show_best(self, sweep: Sweep) -> None:
+        best = sweep.standings()[0]
+        if best.state == "finished" and best.accuracy is not None:
+            self.say(f"best: trial {best.number}, {values_of(best.point)}: {best.accuracy:.2%}")
+            self.say(
+                f"save it as an experiment file with\n  gossip sweep promote {shell.quote(sweep.folder.path)} "
+                f"{sweep.folder.base.path.stem}-best.toml --trial {best.number}"
+            )
 
 
 def one_line(trial: Progress, with_seed: bool) -> str:
@@ -109,15 +132,8 @@ def shown(value: Any) -> str:
 
 def _table(rows: Sequence[Row], title: str, console: Console, width: int) -> RenderableType:
     keys = list(dict.fromkeys(key for row in rows for key in row.point))
-    columns = [
-        "trial",
-        *[short(key).replace("_", "_\n", 1) for key in keys],
-        "accu-\nracy",
-        "loss",
-        "samples",
-        "s",
-        "end",
-    ]
+    swept = [short(key).replace("_", "_\n", 1) for key in keys]
+    columns = ["trial", *swept, "accu-\nracy", "loss", "samples", "s", "end"]
     first_to_go = ("s", "samples", "loss")
     return table_that_fits(title, columns, [_cells(row, keys) for row in rows], first_to_go, console, width)
 

@@ -7,20 +7,20 @@ is lost. A lock allows one sweep at a time in a folder.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from gossip.apps.sweep.ranking import Progress, progress_of
 from gossip.apps.sweep.space import Point
 from gossip.apps.sweep.trials import Base, base_from_json, key_of
 from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json, sync, write_atomically
 from gossip.runs import RunLock
 from gossip.util.text import parse_json
-
-Record = dict[str, Any]
-"""One ended trial: trial, point, seed, end, accuracy, loss, samples, seconds, why, looks (all its accuracies)."""
 
 
 @dataclass(slots=True)
@@ -30,14 +30,13 @@ class SweepFolder:
     path: Path
     base: Base
     rows: list[tuple[int, Point]]  # (number, point); numbers never change, a larger sweep appends rows
-    records: dict[str, Record]  # by the trial's key
+    records: dict[str, Progress]  # of trials that have ended, by their keys
     identity: str = ""  # `Base.identity` when its trials were trained
     _lock: RunLock | None = None
     adds_scaling: bool = True  # to the promoted file; not for a sweep begun before 0.4.0, whose file stays the same
 
-    def keep(self, points: Iterable[Point]) -> list[tuple[int, Point]]:
+    def keep(self, points: list[Point]) -> list[tuple[int, Point]]:
         """Add rows for points that have none, and save. Returns the rows of all these points. Raises SpecError."""
-        points = list(points)
         known = [point for _, point in self.rows]
         for point in points:
             if point not in known:
@@ -50,16 +49,14 @@ class SweepFolder:
             write_atomically(self.path / "spec.toml", self.base.text.encode())
         return [(number, point) for number, point in self.rows if point in points]
 
-    def add(self, record: Record) -> None:
+    def add(self, trial: Progress) -> None:
         """Save the record of a trial that has ended. Raises SpecError where it cannot be written."""
-        try:
-            with (self.path / "trials.jsonl").open("ab") as file:
-                file.write(strict_json(record).encode() + b"\n")
-                file.flush()
-                sync(file.fileno())
-        except OSError as error:
-            raise SpecError(f"{self.path}/trials.jsonl: cannot be written ({error.strerror}); make room") from error
-        self.records[key_of(record["point"], record["seed"])] = record
+        path = self.path / "trials.jsonl"
+        with writing_to(path, "make room"), path.open("ab") as file:
+            file.write(strict_json(trial.record()).encode() + b"\n")
+            file.flush()
+            sync(file.fileno())
+        self.records[key_of(trial.point, trial.seed)] = trial
 
     def close(self) -> None:
         if self._lock is not None:
@@ -109,15 +106,13 @@ def read_folder(path: Path) -> SweepFolder:
     return SweepFolder(path, base, rows, records, identity, adds_scaling=found.get("adds_scaling") is True)
 
 
-def _read_records(path: Path) -> dict[str, Record]:
+def _read_records(path: Path) -> dict[str, Progress]:
     """The records by their trials' keys. Incomplete lines, of a process killed while it wrote, are skipped."""
     records = {}
     for line in path.read_bytes().splitlines() if path.exists() else []:
-        try:
-            record = parse_json(line)
-            records[key_of(record["point"], record["seed"])] = record
-        except (ValueError, KeyError, TypeError):
-            continue
+        with contextlib.suppress(ValueError, msgspec.ValidationError):
+            trial = progress_of(parse_json(line))
+            records[key_of(trial.point, trial.seed)] = trial
     return records
 
 

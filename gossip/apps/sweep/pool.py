@@ -9,7 +9,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +53,7 @@ class Pool:
         """Have a worker train a trial. Call it only while `has_room`."""
         worker = next((one for one in self._workers.values() if one.trial is None), None) or self._add()
         worker.trial = trial
-        worker.send({"number": trial.number, "point": trial.point, "seed": trial.seed})
+        worker.send(asdict(trial))
 
     def give_up(self, trial: Trial) -> None:
         """Stop a trial before its next step. Nothing happens if it has ended."""

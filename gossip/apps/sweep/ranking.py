@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from gossip.apps.sweep.space import Point
 
@@ -14,49 +16,27 @@ ORDER = ("finished", "stopped", "running", "waiting", "diverged", "failed")
 _WORST_FIRST = tuple(reversed(ORDER))
 
 
-@dataclass(slots=True)
-class Progress:
-    """The results of one trial so far."""
+class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accuracies": "looks"}):
+    """The results of one trial so far. In trials.jsonl, three fields have other names."""
 
     number: int
     point: Point
     seed: int
     state: str = "running"  # one of ORDER
     why: str = ""  # the reason, where it was stopped, diverged or failed
-    accuracies: list[float] = field(default_factory=list)  # one per evaluation
+    accuracies: list[float] = msgspec.field(default_factory=list)  # one per evaluation
     loss: float | None = None
     samples: int = 0
     seconds: float = 0.0
 
     def record(self) -> dict[str, Any]:
         """The record that the sweep's folder keeps of a trial that has ended."""
-        return {
-            "trial": self.number,
-            "point": self.point,
-            "seed": self.seed,
-            "end": self.state,
-            "why": self.why,
-            "accuracy": self.accuracies[-1] if self.accuracies else None,
-            "loss": self.loss,
-            "samples": self.samples,
-            "seconds": self.seconds,
-            "looks": self.accuracies,
-        }
+        return msgspec.to_builtins(self) | {"accuracy": self.accuracies[-1] if self.accuracies else None}
 
 
 def progress_of(record: Mapping[str, Any]) -> Progress:
-    """The results of a trial that has ended, from its record."""
-    return Progress(
-        record["trial"],
-        record["point"],
-        record["seed"],
-        record["end"],
-        record["why"],
-        record["looks"],
-        record["loss"],
-        record["samples"],
-        record["seconds"],
-    )
+    """The results of a trial that has ended, from its record. Raises msgspec.ValidationError."""
+    return msgspec.convert(record, Progress)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,9 +56,6 @@ class Row:
     samples: int
     seconds: float
     why: str
-
-    def to_json(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in self.__slots__}
 
 
 def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[Progress]) -> list[Row]:

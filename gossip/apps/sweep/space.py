@@ -180,7 +180,7 @@ def grid(choices: Choices) -> list[Point]:
     if (count := math.prod(map(len, lists.values()))) > POINTS_MAX:
         raise SpecError(f"a grid of {count:,} trials: expected at most {POINTS_MAX:,}; draw some with --random N")
     points = [dict(zip(lists, values, strict=True)) for values in itertools.product(*lists.values())]
-    return _distinct(points)
+    return [point for number, point in enumerate(points) if point not in points[:number]]  # without repeats
 
 
 def draw(choices: Choices, count: int, seed: int) -> list[Point]:
@@ -197,7 +197,3 @@ def draw(choices: Choices, count: int, seed: int) -> list[Point]:
         if len(points) == count:
             break
     return points
-
-
-def _distinct(points: list[Point]) -> list[Point]:
-    return [point for number, point in enumerate(points) if point not in points[:number]]

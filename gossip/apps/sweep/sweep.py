@@ -5,13 +5,14 @@ from __future__ import annotations
 import signal
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from gossip.apps.sweep.early_stopping import EVALUATIONS, why_give_up
 from gossip.apps.sweep.folder import SweepFolder
 from gossip.apps.sweep.pool import Pool
-from gossip.apps.sweep.ranking import Progress, Row, progress_of, ranking
+from gossip.apps.sweep.ranking import Progress, Row, ranking
+from gossip.apps.sweep.trial import samples_to_learn, validation_size
 from gossip.apps.sweep.trials import Trial
 from gossip.platforms.signals import on_signals
 
@@ -38,11 +39,10 @@ class Sweep:
 
     def __post_init__(self) -> None:
         for trial in self.trials:
-            record = self.folder.records.get(trial.key)
-            if record is None:
-                self._waiting.append(trial)
+            if trial.key in self.folder.records:
+                self._progress[trial.key] = self.folder.records[trial.key]
             else:
-                self._progress[trial.key] = progress_of(record)
+                self._waiting.append(trial)
 
     @property
     def ended(self) -> int:
@@ -50,8 +50,9 @@ class Sweep:
         return len(self.trials) - len(self._waiting) - len(self.pool.busy)
 
     @property
-    def is_whole(self) -> bool:
-        return all(trial.key in self.folder.records for trial in self.trials)
+    def unsaved(self) -> int:
+        """The number of trials without a record: they have not ended, or have failed."""
+        return sum(trial.key not in self.folder.records for trial in self.trials)
 
     def running(self) -> list[Progress]:
         """The trials that are being trained."""
@@ -59,6 +60,19 @@ class Sweep:
 
     def standings(self) -> list[Row]:
         return ranking(self.rows, list(self._progress.values()))  # a copy: the table is drawn by another thread
+
+    def result(self) -> dict[str, Any]:
+        """As plain data, for --json."""
+        experiment, rows = self.folder.base.shared(), self.standings()
+        return {
+            "folder": str(self.folder.path),
+            "is_whole": not self.unsaved,
+            "best": rows[0].number if rows[0].state == "finished" else None,
+            "rows": [asdict(row) for row in rows],
+            "validation_samples": validation_size(experiment),
+            "training_samples": samples_to_learn(experiment),
+            "samples": self.folder.base.budget_of(experiment),
+        }
 
     def run(self) -> None:
         """Train all trials, or stop on SIGINT or SIGTERM. Trials that have not ended by then start again next time."""
@@ -113,7 +127,7 @@ class Sweep:
         progress.samples = message.get("samples", progress.samples)
         progress.seconds = message.get("seconds", 0.0)
         if progress.state != "failed":  # failed trials are tried again next time
-            self.folder.add(progress.record())
+            self.folder.add(progress)
         self.on_change(self, progress)
 
     def _on_signal(self, number: int, frame: object) -> None:

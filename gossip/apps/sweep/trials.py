@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -67,13 +67,7 @@ class Base:
         return hashlib.sha256(json.dumps(same, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
     def to_json(self) -> dict[str, Any]:
-        return {
-            "text": self.text,
-            "path": str(self.path.absolute()),
-            "changes": dict(self.changes),
-            "samples": self.samples,
-            "first": dict(self.first),
-        }
+        return asdict(self) | {"path": str(self.path.absolute())}
 
 
 def base_from_json(found: Mapping[str, Any]) -> Base:

@@ -13,9 +13,10 @@ import queue
 import sys
 import threading
 import traceback
+from dataclasses import asdict
 from typing import Any, BinaryIO
 
-from gossip.apps.sweep.trial import Split, TrialEvaluation, run_trial, split, trainer_of
+from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, run_trial, split, trainer_of
 from gossip.apps.sweep.trials import Base, Trial, base_from_json
 from gossip.data.store import load_dataset
 from gossip.errors import GossipError
@@ -45,46 +46,27 @@ def _serve() -> None:
     experiment = base.shared()
     found: Split | None = None
     while True:
-        job = lines.get()
-        trial = Trial(job["number"], job["point"], job["seed"])
+        trial = Trial(**lines.get())
         try:
             found = found or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
             _train(base, trial, found, stopped)
         except GossipError as error:
-            _say({"key": trial.key, "end": "failed", "why": str(error)})
+            _send(trial, {"end": "failed", "why": str(error)})
 
 
 def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
-
-    def on_evaluation(evaluation: TrialEvaluation) -> None:
-        _say(
-            {
-                "key": trial.key,
-                "accuracy": evaluation.accuracy,
-                "loss": evaluation.loss,
-                "samples": evaluation.samples,
-                "is_last": evaluation.is_last,
-            }
-        )
-
     trainer = trainer_of(experiment, found, base.shared().seed)
     is_balanced = base.shared().train.class_weights == "balanced"  # the file's: all trials are ranked by one measure
-    outcome = run_trial(trainer, base.budget_of(experiment), on_evaluation, lambda: trial.key in stopped, is_balanced)
-    _say(
-        {
-            "key": trial.key,
-            "end": outcome.end,
-            "samples": outcome.samples,
-            "seconds": outcome.seconds,
-            "broke_at": outcome.broke_at,
-        }
-    )
+
+    def report(result: TrialEvaluation | Outcome) -> None:
+        _send(trial, asdict(result))
+
+    report(run_trial(trainer, base.budget_of(experiment), report, lambda: trial.key in stopped, is_balanced))
 
 
-def _say(message: dict[str, Any]) -> None:
-    sys.stdout.write(strict_json(message) + "\n")
-    sys.stdout.flush()
+def _send(trial: Trial, message: dict[str, Any]) -> None:
+    print(strict_json({"key": trial.key, **message}), flush=True)
 
 
 def _read(stream: BinaryIO, lines: queue.SimpleQueue[dict[str, Any]], stopped: list[str]) -> None:

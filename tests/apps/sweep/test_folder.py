@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossip.apps.sweep.folder import open_folder, read_folder
+from gossip.apps.sweep.ranking import progress_of
 from gossip.apps.sweep.trials import Base, Trial, trials_of
 from gossip.errors import SpecError
 
@@ -25,13 +26,14 @@ def test_what_ended_is_there_again_and_half_a_line_is_not(tmp_path: Path) -> Non
     """Killed while it wrote: that trial is trained again, and the line after it is whole."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.keep(POINTS)
-    folder.add(RECORD)
+    folder.add(progress_of(RECORD))
     folder.close()
+    assert json.loads((tmp_path / "s" / "trials.jsonl").read_text()) == RECORD
     with (tmp_path / "s" / "trials.jsonl").open("a") as file:
         file.write('{"trial": 2, "point": {"train.ba')
     again = open_folder(tmp_path / "s", base(tmp_path))
     assert list(again.records) == [Trial(1, POINTS[0], 1).key]
-    again.add(RECORD | {"trial": 2, "point": POINTS[1]})
+    again.add(progress_of(RECORD | {"trial": 2, "point": POINTS[1]}))
     again.close()
     assert len(read_folder(tmp_path / "s").records) == 2
 
