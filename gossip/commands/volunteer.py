@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands import options
+from gossip.commands.options import flag, json_flag, option, text_option
+from gossip.commands.output import say, wants_json
 from gossip.errors import GossipError, SpecError, cause
 from gossip.platforms import IS_WINDOWS, shell
 from gossip.platforms.folders import user_runtime
@@ -23,31 +25,25 @@ RESTART_S = 60
 
 @click.command()
 @click.argument("address", default="", metavar="[ADDRESS|TICKET]")
-@click.option("--key", default="", help="Password of a directory that is not open to all.")
-@click.option(
-    "--when",
-    type=click.Choice(["always", "idle"]),
-    help='"idle": only while nobody uses this machine.  [default: always]',
+@text_option("--key", "Password of a directory that is not open to all.")
+@option(
+    "--when", '"idle": only while nobody uses this machine.  [default: always]', type=click.Choice(["always", "idle"])
 )
-@click.option(
-    "--cpu", default="", metavar="SHARE", help='Part of this machine\'s cores, such as "50%".  [default: all]'
-)
-@click.option(
-    "--traffic", default="", metavar="SIZE", help='Traffic cap for both directions together, such as "5GB/month".'
-)
-@click.option("--hours", default="", metavar="FROM-TO", help='Hours of the day, such as "22-7".')
-@click.option(
+@text_option("--cpu SHARE", 'Part of this machine\'s cores, such as "50%".  [default: all]')
+@text_option("--traffic SIZE", 'Traffic cap for both directions together, such as "5GB/month".')
+@text_option("--hours FROM-TO", 'Hours of the day, such as "22-7".')
+@option(
     "--priority",
+    '"normal": share the cores with other programs, on a machine that is always busy.  [default: lowest]',
     type=click.Choice(["lowest", "normal"]),
-    help='"normal": share the cores with other programs, on a machine that is always busy.  [default: lowest]',
 )
-@click.option("--listen", default="", help="Address on which others may connect.  [default: any free port]")
+@text_option("--listen", "Address on which others may connect.  [default: any free port]")
 @options.meet
 @options.open_port
-@click.option("--install", "is_installed", is_flag=True, help="Do this from now on whenever you are logged in.")
-@click.option("--remove", "is_removed", is_flag=True, help="Undo --install.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object whenever something changes.")
-def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool, **given: Any) -> None:
+@flag("--install", "Do this from now on whenever you are logged in.", name="is_installed")
+@flag("--remove", "Undo --install.", name="is_removed")
+@json_flag("Print a JSON object whenever something changes.")
+def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) -> None:
     """Lend this machine to a run that needs help.
 
     ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
@@ -61,13 +57,14 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     """
     from gossip.apps.directory.client import existing_folder, is_url
     from gossip.apps.volunteer.runs import is_directory, source_of
-    from gossip.apps.volunteer.settings import Settings, kept_settings, state_folder
+    from gossip.apps.volunteer.settings import Settings, forget_settings, kept_settings, state_folder
 
     folder = state_folder()
     is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # it has no console
     if is_startup_app:
         sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
     if is_removed:
+        forget_settings(folder)
         (_remove_startup_app if IS_WINDOWS else _remove)(folder)
         return
     if address == "-":
@@ -89,7 +86,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, as_json: bool,
     elif is_startup_app:
         _supervise_while_installed(folder)
     else:
-        _supervise(settings, folder, as_json)
+        _supervise(settings, folder, wants_json())
 
 
 def _supervise_while_installed(folder: Path) -> None:
@@ -135,52 +132,35 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         console.say(missing)
     if sys.platform == "darwin" and settings.priority != "normal":
         console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")
-    supervisor = Supervisor(
-        settings.address,
-        RunStore(folder / "runs"),
-        policy,
-        traffic_log,
-        console,
-        share=limits.share,
-        key=settings.key,
-        launch=Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal"),
-    )
+    launch = Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal", share=limits.share)
+    store = RunStore(folder / "runs")
     try:
         with PidFile(folder):  # by which the board knows that our status line is current
-            supervisor.run()
+            Supervisor(settings.address, store, policy, traffic_log, console, launch, settings.key).run()
     finally:
         console.close()
         lock.release()
 
 
 def _install(settings: Settings, folder: Path) -> None:
-    from gossip.deploy.systemd import (
-        VOLUNTEER_UNIT,
-        enable,
-        install,
-        install_warnings,
-        require_linux,
-        volunteer_unit_text,
-    )
+    from gossip.deploy import systemd
 
-    require_linux("leave --install out, and keep the command running in a terminal")
+    systemd.require_linux("leave --install out, and keep the command running in a terminal")
     settings.limits()  # raises its errors now, not in a log
     settings.keep(folder)
-    path = install(VOLUNTEER_UNIT, volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal"))
-    enable(path)
+    unit = systemd.volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal")
+    path = systemd.install(systemd.VOLUNTEER_UNIT, unit)
+    systemd.enable(path)
     click.echo(f"wrote  {path}, which starts whenever you log in")
-    click.echo(f"now    systemctl --user daemon-reload && systemctl --user start {VOLUNTEER_UNIT}")
+    click.echo(f"now    systemctl --user daemon-reload && systemctl --user start {systemd.VOLUNTEER_UNIT}")
     click.echo("also   loginctl enable-linger    (then it runs before you log in, too)")
-    click.echo(f"watch  journalctl --user -fu {VOLUNTEER_UNIT}\nundo   gossip volunteer --remove")
-    for line in install_warnings():
-        click.echo(line, err=True)
+    click.echo(f"watch  journalctl --user -fu {systemd.VOLUNTEER_UNIT}\nundo   gossip volunteer --remove")
+    say(*systemd.install_warnings(), err=True)
 
 
 def _remove(folder: Path) -> None:
-    from gossip.apps.volunteer.settings import forget_settings
     from gossip.deploy.systemd import VOLUNTEER_UNIT, uninstall
 
-    forget_settings(folder)
     if not uninstall(VOLUNTEER_UNIT):
         click.echo("nothing was installed")
         return
@@ -203,12 +183,10 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
 
 def _remove_startup_app(folder: Path) -> None:
     """Also stops it, since it has no window to close."""
-    from gossip.apps.volunteer.settings import forget_settings
     from gossip.platforms.desktop import remove_startup_app
     from gossip.platforms.processes import ask_to_stop
     from gossip.runs.pidfile import running_pid
 
-    forget_settings(folder)
     try:
         if (was_installed := remove_startup_app(STARTUP_APP)) and (pid := running_pid(folder)):
             ask_to_stop(pid)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from datetime import datetime, time, timedelta
+from datetime import datetime, time
 from typing import NamedTuple
 
 from gossip.errors import SpecError
@@ -24,10 +24,6 @@ class Hours(NamedTuple):
         if self.begin < self.end:
             return self.begin <= now.time() < self.end
         return now.time() >= self.begin or now.time() < self.end
-
-    def next_begin(self, now: datetime) -> datetime:
-        today = datetime.combine(now.date(), self.begin)
-        return today if today > now else today + timedelta(days=1)
 
 
 def hours_of(text: str) -> Hours:

@@ -18,6 +18,7 @@ from gossip.apps.volunteer.status import State
 from gossip.apps.volunteer.traffic import Meter, TrafficLog
 from gossip.history import COMPLETED, Event
 from gossip.net.join import ADVICE
+from gossip.platforms.limits import available_cores
 from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
 from gossip.platforms.processes import ask_to_stop
 from gossip.process.attached import AttachedProcesses, tell
@@ -37,6 +38,7 @@ class Launch(NamedTuple):
     options: tuple[str, ...] = ()  # more options of `gossip node`
     has_lowest_priority: bool = True
     prefix: tuple[str, ...] = ()  # a program that runs the command after it
+    share: float = 1.0  # of the machine's cores
 
 
 class NodeProcess:
@@ -47,8 +49,6 @@ class NodeProcess:
         run: OpenRun,
         processes: AttachedProcesses,
         run_dir: Path,
-        *,
-        cores: float,
         traffic_log: TrafficLog,
         launch: Launch,
         is_patient: bool = True,
@@ -68,7 +68,8 @@ class NodeProcess:
         command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
         command += launch.options
         command += ["--join", "-"] if run.ticket else []
-        self._meter = Meter(run_dir)
+        self.meter = Meter(run_dir)
+        cores = launch.share * available_cores()
         self._process = processes.start(run.id, command, self._log, threads=max(1, round(cores)), own_session=True)
         self.pid = self._process.pid
         process = psutil.Process(self.pid)
@@ -80,7 +81,7 @@ class NodeProcess:
             tell(self._process, run.ticket.encode())
 
     def on_event(self, event: Event) -> None:
-        self._traffic_log.add(self._meter.on_event(event), date.today())
+        self._traffic_log.add(self.meter.on_event(event), date.today())
         match event["event"]:
             case "status":
                 self.is_training = event["phase"] in ("training", "settling", "paused")
@@ -98,12 +99,12 @@ class NodeProcess:
 
     def poll(self) -> None:
         """Count its traffic, and kill it if it is late in leaving. Call this several times a second."""
-        self._traffic_log.add(self._meter.poll(), date.today())
+        self._traffic_log.add(self.meter.poll(), date.today())
         if self.why_left and time.perf_counter() > self._end_at:
             self._process.kill()
 
     def on_exit(self) -> None:
-        self._traffic_log.add(self._meter.close(), date.today())
+        self._traffic_log.add(self.meter.close(), date.today())
 
     def throttle(self) -> float:
         """Keep it to its share of the cores. Returns in how many seconds that is due again."""
@@ -117,10 +118,6 @@ class NodeProcess:
             give_time_to_leave(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
                 ask_to_stop(self.pid, with_group=True)  # and its compiler processes
-
-    def per_s(self) -> float:
-        """Its traffic in bytes per second."""
-        return self._meter.per_s()
 
     @property
     def state(self) -> State:

@@ -68,7 +68,7 @@ class PausePolicy:
         hours = self._limits.hours
         if hours is None or hours.holds(now):
             return None
-        return Pause("the time is not within --hours", f"{hours.next_begin(now):%H:%M}")
+        return Pause("the time is not within --hours", f"{hours.begin:%H:%M}")
 
     def _by_traffic(self, now: datetime, per_s: float, is_running: bool) -> Pause | None:
         cap = self._limits.traffic

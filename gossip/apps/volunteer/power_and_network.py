@@ -53,11 +53,7 @@ def is_full(queues_s: Sequence[float]) -> bool:
 
 
 def _word(path: Path) -> str:
-    return _text(path).strip()
-
-
-def _text(path: Path) -> str:
     try:
-        return path.read_text(errors="replace")
+        return path.read_text(errors="replace").strip()
     except OSError:
         return ""

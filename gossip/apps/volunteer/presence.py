@@ -97,11 +97,8 @@ class Presence:
             since_system_input,
             lambda: since_gnome_input(self._session),
             self._notice.since_input,
-            self._since_x_input,
+            # Under Wayland, the X server sees only what is typed into X programs.
+            lambda: None if self._notice.has_compositor else since_x_input(self._root / "tmp/.X11-unix"),
             lambda: since_idle_hint(self._system, now),
         )
         return next((found for source in sources if (found := source()) is not None), None)
-
-    def _since_x_input(self) -> float | None:
-        """Not under Wayland: the X server there sees only what is typed into X programs."""
-        return None if self._notice.has_compositor else since_x_input(self._root / "tmp/.X11-unix")

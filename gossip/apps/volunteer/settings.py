@@ -16,6 +16,8 @@ from gossip.platforms.folders import user_state
 from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, typed_endpoint
 from gossip.spec.units import SHARE_EXPECTED, share_of
 
+NAME = "settings.json"
+
 
 def state_folder() -> Path:
     """Where volunteering keeps its runs, its counts and its settings."""
@@ -44,7 +46,6 @@ class Settings:
 
     def limits(self) -> Limits:
         """Raises SpecError, which names the option."""
-        name = ""
         try:
             name = "--cpu"
             share = share_of(self.cpu) if self.cpu else 1.0
@@ -67,7 +68,7 @@ class Settings:
 
     def keep(self, folder: Path) -> None:
         """For its owner only: a ticket is a password. Raises SpecError."""
-        path = _file(folder)
+        path = folder / NAME
         with writing_to(path, "make room there"):
             write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
 
@@ -75,16 +76,12 @@ class Settings:
 def kept_settings(folder: Path) -> Settings:
     """Those that `keep` has written. Raises SpecError."""
     try:
-        return Settings(**json.loads(_file(folder).read_text(encoding="utf-8")))
+        return Settings(**json.loads((folder / NAME).read_text(encoding="utf-8")))
     except FileNotFoundError as error:
         raise SpecError("expected the address of a directory of runs, https://..., or a ticket") from error
     except (OSError, ValueError, TypeError) as error:
-        raise SpecError(f"{_file(folder)}: cannot be read; repeat gossip volunteer ADDRESS --install") from error
+        raise SpecError(f"{folder / NAME}: cannot be read; repeat gossip volunteer ADDRESS --install") from error
 
 
 def forget_settings(folder: Path) -> None:
-    _file(folder).unlink(missing_ok=True)
-
-
-def _file(folder: Path) -> Path:
-    return folder / "settings.json"
+    (folder / NAME).unlink(missing_ok=True)

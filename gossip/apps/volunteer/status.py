@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
@@ -61,7 +60,7 @@ class VolunteerStatus:
 
 def rounded(number: float) -> int:
     """The number to two significant digits: 48,000 for 47,950."""
-    return round(number, 1 - math.floor(math.log10(number))) if number >= 100 else round(number)  # type: ignore[return-value]
+    return round(float(f"{number:.2g}") if number >= 100 else number)
 
 
 def counted(number: int, thing: str) -> str:

@@ -7,11 +7,12 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from datetime import date, datetime
-from typing import Protocol
 
 from gossip.apps.directory.client import is_url
 from gossip.apps.directory.contacts import REFRESH_S
+from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
 from gossip.apps.volunteer.pause_policy import Pause, PausePolicy
 from gossip.apps.volunteer.power_and_network import is_full
@@ -22,7 +23,7 @@ from gossip.apps.volunteer.traffic import TrafficLog, Used
 from gossip.errors import GossipError
 from gossip.history import Event, parse_event
 from gossip.platforms.desktop import reload_time_zone
-from gossip.platforms.limits import available_cores, available_memory
+from gossip.platforms.limits import available_memory
 from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses
 from gossip.protocol.run_state.commands import BANNED
@@ -40,37 +41,20 @@ SLOW_S = 60.0  # of joining, after which the user is told why it may take long
 NO_PAUSE = Pause("", "")
 
 
-class Console(Protocol):
-    """Shows the volunteer's status, as console.py does."""
-
-    def show(self, status: VolunteerStatus) -> None: ...
-    def say(self, line: str, /) -> None: ...
-
-
+@dataclass(eq=False)
 class Supervisor:
     """Starts and stops this machine's node. It decides on one thread; the node trains in a process of its own."""
 
-    def __init__(
-        self,
-        address: str,
-        store: RunStore,
-        policy: PausePolicy,
-        traffic_log: TrafficLog,
-        console: Console,
-        *,
-        share: float = 1.0,
-        key: str = "",
-        launch: Launch,
-        on_round: Callable[[Supervisor], object] = lambda supervisor: None,
-    ) -> None:
-        """address: a directory's, or a ticket. key: the directory's. share: of the cores.
+    address: str  # a directory's, or a ticket
+    store: RunStore
+    policy: PausePolicy
+    traffic_log: TrafficLog
+    console: StatusConsole
+    launch: Launch
+    key: str = ""  # the directory's
+    on_round: Callable[[Supervisor], object] = lambda supervisor: None  # called after each poll
 
-        on_round: called after each poll.
-        """
-        self._address, self._key, self._store = address, key, store
-        self._policy, self._traffic_log = policy, traffic_log
-        self._console, self._launch, self._on_round = console, launch, on_round
-        self._cores = share * available_cores()
+    def __post_init__(self) -> None:
         self._processes = AttachedProcesses()
         self.node: NodeProcess | None = None
         self._before: NodeProcess | None = None  # the previous node
@@ -86,11 +70,11 @@ class Supervisor:
             with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
                 while not self._is_ended or self.node:
                     self._poll()
-                    self._on_round(self)
+                    self.on_round(self)
                     self._read()
         finally:
             self._processes.kill()
-            self._traffic_log.write()
+            self.traffic_log.write()
 
     def end(self) -> None:
         """Stop for good, once the node has saved its work."""
@@ -126,20 +110,20 @@ class Supervisor:
     def _explain(self, node: NodeProcess) -> None:
         if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
             self._has_explained = True
-            hint = "; other programs come first unless you add --priority normal" * self._launch.has_lowest_priority
-            self._console.say(f"still preparing: the first start downloads data and compiles{hint}")
+            hint = "; other programs come first unless you add --priority normal" * self.launch.has_lowest_priority
+            self.console.say(f"still preparing: the first start downloads data and compiles{hint}")
 
     def _report(self, node: NodeProcess) -> None:
         """Tell the directory where our node is. On a thread: a slow answer must not hide a key press."""
-        if node.is_training and node.members > 1 and is_url(self._address) and time.perf_counter() >= self._report_at:
+        if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
             self._report_at = time.perf_counter() + REFRESH_S
-            self._traffic_log.add(REPORT_BYTES, date.today())
-            told = self._address, self._key, node.run, self._store.path_of(node.run)
+            self.traffic_log.add(REPORT_BYTES, date.today())
+            told = self.address, self.key, node.run, self.store.path_of(node.run)
             threading.Thread(target=report, args=told, name="report", daemon=True).start()
 
     def _pause_reason(self, now: datetime) -> Pause | None:
-        per_s = self.node.per_s() if self.node else 0.0
-        return self._policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
+        per_s = self.node.meter.per_s() if self.node else 0.0
+        return self.policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
 
     def _backoff(self) -> Pause | None:
         left_s = self._wait_until - time.perf_counter()
@@ -152,20 +136,14 @@ class Supervisor:
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the figures of the current node, or else of the previous one."""
-        node, used = self.node or self._before, self._traffic_log.of("month", date.today())
-        self._console.show(
-            VolunteerStatus(
-                state=state,
-                title=node.run.title if node else "",
-                members=node.members if node else 0,
-                samples=node.samples if node else 0,
-                exchanges=node.exchanges if node else 0,
-                bytes_sent=used.sent,
-                bytes_received=used.received,
-                why=self.node.why_left if self.node else pause.why,
-                until=pause.until,
+        sent, received = self.traffic_log.of("month", date.today())
+        why = self.node.why_left if self.node else pause.why
+        status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=why, until=pause.until)
+        if node := self.node or self._before:
+            status = replace(
+                status, title=node.run.title, members=node.members, samples=node.samples, exchanges=node.exchanges
             )
-        )
+        self.console.show(status)
 
     # -- Which run -------------------------------------------------------------------------------------
 
@@ -174,28 +152,22 @@ class Supervisor:
         run = self._choose()
         if run is None:
             return
-        self._store.keep(run, source_of(self._address))
-        self._store.forget_ways_in(run)
-        self.node = NodeProcess(
-            run,
-            self._processes,
-            self._store.path_of(run),
-            cores=self._cores,
-            traffic_log=self._traffic_log,
-            launch=self._launch,
-            is_patient=bool(run.ticket) or run.id in self._failures,
-        )
+        self.store.keep(run, source_of(self.address))
+        self.store.forget_ways_in(run)
+        is_patient = bool(run.ticket) or run.id in self._failures
+        run_dir = self.store.path_of(run)
+        self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
 
     def _choose(self) -> OpenRun | None:
         """A run that was joined before, which needs no directory; otherwise the directory's best."""
-        begun = self._store.begun(source_of(self._address))
+        begun = self.store.begun(source_of(self.address))
         if known := [run for run in begun if not run.is_over and run.id not in self._failures]:
             return known[0]
-        if is_directory(self._address):
+        if is_directory(self.address):
             self._show("looking")
         received: list[int] = []
         try:
-            found = offered(self._address, self._key, self._console.say, received.append)
+            found = offered(self.address, self.key, self.console.say, received.append)
         except GossipError as error:
             if not (begun or self._has_read):
                 raise
@@ -209,11 +181,11 @@ class Supervisor:
         now, over = time.perf_counter(), {each.id for each in begun if each.is_over}
         known = [each for each in found if each.id not in over]
         ready = [each for each in known if self._failures.get(each.id, (0, 0.0))[1] <= now]
-        free = available_memory(), shutil.disk_usage(self._store.path).free
+        free = available_memory(), shutil.disk_usage(self.store.path).free
         if run := choose(ready, begun, *free):
             # Alternate, so that neither the owner's addresses nor those that anybody may report can keep us out.
             is_their_turn = self._failures.get(run.id, (0, 0.0))[0] % 2
-            return by_other_members(self._address, self._key, run) if is_their_turn else run
+            return by_other_members(self.address, self.key, run) if is_their_turn else run
         listed = {each.id for each in found}
         if run := self._unlisted([each for each in begun if each.id not in listed]):
             return run
@@ -222,18 +194,18 @@ class Supervisor:
         elif known:
             next_s = min(self._failures[each.id][1] for each in known) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
-        elif is_directory(self._address):
+        elif is_directory(self.address):
             self._wait("no training there is open to this machine now")
         else:
             if self._before is None:
-                self._console.show(VolunteerStatus(state="over", title=found[0].title))
+                self.console.show(VolunteerStatus(state="over", title=found[0].title))
             self.end()
         return None
 
     def _count_download(self, size: int) -> None:
         if size:
             headers = round(size * HEADERS_SHARE)
-            self._traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
+            self.traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
 
     def _unlisted(self, begun: list[OpenRun]) -> OpenRun | None:
         """One that is due for another try although no directory lists it: its members may well go on."""
@@ -262,13 +234,13 @@ class Supervisor:
         if event["event"] == "prepared":
             self._report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
-            self._store.show_title(self.node.run)
-            if not is_as_published(self.node.run, self._store.path_of(self.node.run)):
+            self.store.show_title(self.node.run)
+            if not is_as_published(self.node.run, self.store.path_of(self.node.run)):
                 self.node.leave(WRONG_EXPERIMENT)
         elif event["event"] == "notice":
-            self._console.say(event["line"])
+            self.console.say(event["line"])
         elif event["event"] == "meeting_point_lost":
-            self._console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
+            self.console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
         elif is_full(self.node.queues_s):
             self._wait("the connection is saturated")
 
@@ -278,15 +250,15 @@ class Supervisor:
         self._before = node
         node.on_exit()
         if node.why_left == WRONG_EXPERIMENT:
-            self._store.forget_unless_trained(node.run)
+            self.store.forget_unless_trained(node.run)
             self._on_failure(node)
         elif node.result.get("why") == BANNED:
-            if not is_directory(self._address):
+            if not is_directory(self.address):
                 raise GossipError(f"{BANNED}; this machine can help other runs")
-            self._store.keep(node.run, source_of(self._address), is_over=True)
-            self._console.say(f'"{node.run.title}": {BANNED}')
+            self.store.keep(node.run, source_of(self.address), is_over=True)
+            self.console.say(f'"{node.run.title}": {BANNED}')
         elif node.is_over:
-            self._store.keep(node.run, source_of(self._address), is_over=True)
+            self.store.keep(node.run, source_of(self.address), is_over=True)
             self._show("over")
         elif node.why_left in ("", ALONE):
             self._on_failure(node)
@@ -296,11 +268,11 @@ class Supervisor:
     def _on_failure(self, node: NodeProcess) -> None:
         """The node failed or found no peers: ask the directory for a new ticket, then wait longer each time."""
         why = node.why_left or node.exit_reason()
-        if not is_directory(self._address) and not node.is_training and not self._store.has_joined(node.run):
+        if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
             raise GossipError(why)
         if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
             self._failures.pop(node.run.id, None)
         count = self._failures.get(node.run.id, (0, 0.0))[0] + 1
         wait_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** (count - 2)) if count > 1 else 0.0
         self._failures[node.run.id] = count, time.perf_counter() + wait_s
-        self._console.say(f'"{node.run.title}": {why}')
+        self.console.say(f'"{node.run.title}": {why}')

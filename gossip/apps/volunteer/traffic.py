@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import calendar
 import contextlib
 import itertools
 import json
@@ -35,23 +36,17 @@ class Cap(NamedTuple):
 
     def next_begin(self, today: date) -> datetime:
         """When the next period starts."""
-        first = (
-            today + timedelta(days=1)
-            if self.period == "day"
-            else (today.replace(day=28) + timedelta(days=4)).replace(day=1)
-        )
-        return datetime.combine(first, datetime.min.time())
+        last = today if self.period == "day" else today.replace(day=calendar.monthrange(today.year, today.month)[1])
+        return datetime.combine(last + timedelta(days=1), datetime.min.time())
 
 
 def cap_of(text: str) -> Cap:
     """Raises SpecError, which names `text` and what was expected."""
     size, _, period = text.partition("/")
-    if period.strip() not in ("", "month", "day"):
-        raise SpecError(f"{text!r}: expected {EXPECTED}")
-    try:
-        return Cap(bytes_of(size), "day" if period.strip() == "day" else "month")
-    except SpecError as error:
-        raise SpecError(f"{text!r}: expected {EXPECTED}") from error
+    if period.strip() in ("", "month", "day"):
+        with contextlib.suppress(SpecError):
+            return Cap(bytes_of(size), "day" if period.strip() == "day" else "month")
+    raise SpecError(f"{text!r}: expected {EXPECTED}")
 
 
 class Used(NamedTuple):
@@ -99,11 +94,8 @@ class TrafficLog:
     def of(self, period: Literal["month", "day"], today: date) -> Used:
         """The traffic of this month or day."""
         begin = str(today)[: 7 if period == "month" else 10]
-        total = Used()
-        for day, used in self._days.items():
-            if day.startswith(begin):
-                total = total.and_also(used)
-        return total
+        days = [used for day, used in self._days.items() if day.startswith(begin)]
+        return Used(sum(used.sent for used in days), sum(used.received for used in days))
 
     def write(self) -> None:
         """A full disk does not stop a volunteer: counting continues in memory."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 import socket
@@ -35,18 +36,12 @@ def since_x_input(folder: Path) -> float | None:
 
 def cookie_for(display: bytes, authority: bytes) -> bytes:
     """The password of a display. authority: the content of ~/.Xauthority, (family, address, number, name, data)*."""
-    at, found = 0, b""
-    while at + 2 < len(authority):
-        at += 2  # the family
-        fields = []
-        for _ in range(4):
-            (length,) = struct.unpack_from(">H", authority, at)
-            fields.append(authority[at + 2 : at + 2 + length])
-            at += 2 + length
-        _, number, name, data = fields
-        if name == COOKIE and number in (display, b""):
-            found = found or data
-    return found
+    file = io.BytesIO(authority)
+    while file.read(2):  # the family; each other field follows its length
+        _, number, name, data = (file.read(int.from_bytes(file.read(2), "big")) for _ in range(4))
+        if name == COOKIE and number in (display, b"") and data:
+            return data
+    return b""
 
 
 def _authority() -> bytes:
@@ -66,9 +61,8 @@ def _ask(server: socket.socket, cookie: bytes) -> float | None:
     if is_open != 1:
         return None
     vendor_bytes, formats = struct.unpack_from("<16xH3xB", setup)
-    (root,) = struct.unpack_from(
-        "<I", setup, 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
-    )  # window of the first screen
+    first_screen = 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
+    (root,) = struct.unpack_from("<I", setup, first_screen)  # its window
     extension = b"MIT-SCREEN-SAVER"
     answer = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
     is_present, opcode = answer[8], answer[9]

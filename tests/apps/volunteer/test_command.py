@@ -112,7 +112,7 @@ def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
 def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From the command line, and from the settings of the installed service."""
     given = []
-    monkeypatch.setattr("gossip.apps.volunteer.supervisor.Supervisor.run", lambda it: given.append(it._launch.options))
+    monkeypatch.setattr("gossip.apps.volunteer.supervisor.Supervisor.run", lambda it: given.append(it.launch.options))
     words = (str(tmp_path), "--meet", "a.example,b.example:9", "--open-port")
     for typed in (words, (*words, "--install"), ()):
         assert Home(tmp_path).type(*typed).exit_code == 0

@@ -15,11 +15,9 @@ def at(hour: int, minute: int = 0) -> datetime:
 
 
 def test_at_night() -> None:
-    """Over midnight; and the next evening is still to come, or tomorrow's."""
+    """Over midnight."""
     night = hours_of("22-7")
     assert [hour for hour in range(24) if night.holds(at(hour))] == [0, 1, 2, 3, 4, 5, 6, 22, 23]
-    assert night.next_begin(at(7)) == at(22)
-    assert hours_of("8:30-12").next_begin(at(13)) == datetime(2026, 12, 25, 8, 30)
 
 
 def test_by_day() -> None:

@@ -25,6 +25,7 @@ from gossip.apps.volunteer.runs import OpenRun, RunStore
 from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.apps.volunteer.supervisor import Supervisor
 from gossip.apps.volunteer.traffic import TrafficLog
+from gossip.platforms.limits import available_cores
 from gossip.process.attached import AttachedProcesses
 from gossip.runs.swarmfile import read_swarm_file
 
@@ -136,7 +137,7 @@ def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path)
     run, traffic_log = OpenRun(id="run", title="", ticket=begin(start, tmp_path)), TrafficLog(tmp_path / "traffic.json")
     processes, launch = AttachedProcesses(), Launch(("--listen", LOOPBACK), False, PACED)
     try:
-        node = NodeProcess(run, processes, tmp_path / "run", cores=1, traffic_log=traffic_log, launch=launch)
+        node = NodeProcess(run, processes, tmp_path / "run", traffic_log, launch._replace(share=1 / available_cores()))
         wait_until(lambda: node.poll() or all(traffic_log.of("month", date.today())), 60.0, "bytes in both directions")
     finally:
         processes.kill()

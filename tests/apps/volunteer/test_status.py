@@ -31,6 +31,10 @@ def test_figures_change_now_and_then() -> None:
     ]  # fmt: skip
 
 
+def test_hundreds_of_megabytes_have_no_decimals() -> None:
+    assert VolunteerStatus(bytes_sent=1_234_000_000).line().endswith("sent 1,200 MB this month")
+
+
 def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[str]) -> None:
     """Not for each sample."""
     console = StatusConsole(as_json=False)
