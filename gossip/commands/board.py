@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import click
 
-from gossip.commands.options import listener
+from gossip.commands.options import FOLDER, listener, option
 from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
 
 
 @click.command()
-@click.argument("folder", default="runs", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--port", default=7780, show_default=True, type=click.IntRange(1, 65535), help="Port to listen on.")
-@click.option(
-    "--host",
-    default="127.0.0.1",
-    show_default=True,
-    help="Address to listen on. 0.0.0.0 opens the page to your network, without encryption.",
+@click.argument("folder", default="runs", type=FOLDER)
+@option("--port", "Port to listen on.", default=7780, type=click.IntRange(1, 65535))
+@option(
+    "--host", "Address to listen on. 0.0.0.0 opens the page to your network, without encryption.", default="127.0.0.1"
 )
-@click.option(
-    "--tell",
-    "urls",
+@option(
+    "--tell URL",
+    "Send messages about the runs to this Apprise URL, such as mailto://...; repeatable.",
+    name="urls",
     multiple=True,
-    metavar="URL",
-    help="Send messages about the runs to this Apprise URL, such as mailto://...; repeatable.",
 )
-@click.option(
+@option(
     "--if-sick",
+    "What to do if training goes wrong: only report it, halve the learning rate, or end the run.",
     type=click.Choice(["tell", "halve", "stop"]),
     default="tell",
-    show_default=True,
-    help="What to do if training goes wrong: only report it, halve the learning rate, or end the run.",
 )
 def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: str) -> None:
     """Show runs on a web page.
@@ -63,8 +59,13 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     ensure()
     config = uvicorn.Config(application(folder, key), log_level="error", timeout_graceful_shutdown=1)
     with listener(host, port) as open_port:
-        watch.start()
-        shown = "localhost" if host in ("127.0.0.1", "0.0.0.0") else host
-        click.echo(f"http://{shown}:{port}/?key={key}")
+        threading.Thread(target=watch.run, name="watch", daemon=True).start()
+        click.echo(page_url(host, port, key))
         uvicorn.Server(config).run(sockets=[open_port])
-        watch.stop()
+
+
+def page_url(host: str, port: int, key: str) -> str:
+    """What to open in a browser, for a server that listens there."""
+    shown = {"127.0.0.1": "localhost", "0.0.0.0": "localhost", "::": "[::1]"}.get(host)
+    shown = shown or (f"[{host}]" if ":" in host else host)
+    return f"http://{shown}:{port}/" + (f"?key={key}" if key else "")

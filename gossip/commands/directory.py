@@ -6,50 +6,40 @@ import contextlib
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from gossip.commands import meet
-from gossip.commands.options import listener
+from gossip.commands.board import page_url
+from gossip.commands.options import FILE, FOLDER, listener, option, text_option
+from gossip.commands.output import say
 from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
-
-if TYPE_CHECKING:
-    from gossip.apps.directory.store import EntryStore
 
 RESCAN_EVERY_S = 2.0
 
 
 @click.command()
-@click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--port", default=8080, show_default=True, type=click.IntRange(1, 65535), help="Port to listen on.")
-@click.option(
+@click.argument("folder", type=FOLDER)
+@option("--port", "Port to listen on.", default=8080, type=click.IntRange(1, 65535))
+@option(
     "--host",
+    "Address to listen on. 0.0.0.0 opens the directory to your network, without encryption.",
     default="127.0.0.1",
-    show_default=True,
-    help="Address to listen on. 0.0.0.0 opens the directory to your network, without encryption.",
 )
-@click.option(
-    "--key",
-    "key_file",
-    type=click.Path(path_type=Path, dir_okay=False),
-    metavar="FILE",
-    help="Only for those who have the key in this file, which is created if missing.  [default: open to all]",
+@option(
+    "--key FILE",
+    "Only for those who have the key in this file, which is created if missing.  [default: open to all]",
+    name="key_file",
+    type=FILE,
 )
-@click.option(
-    "--out",
-    type=click.Path(path_type=Path, file_okay=False),
-    metavar="FOLDER",
-    help="Instead of serving it, write it as plain files that any web server can hold.",
-)
-@click.option(
-    "--meet-port",
+@option("--out FOLDER", "Instead of serving it, write it as plain files that any web server can hold.", type=FOLDER)
+@option(
+    "--meet-port PORT",
+    "Also run a meeting point on this port, as gossip meet does. It is open to all, also with --key.",
     type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help="Also run a meeting point on this port, as gossip meet does. It is open to all, also with --key.",
 )
-@click.option("--meet-host", default="", help="Address that the meeting point listens on.  [default: all]")
+@text_option("--meet-host", "Address that the meeting point listens on.  [default: all]")
 @meet.relay_options
 def directory(
     folder: Path,
@@ -76,7 +66,12 @@ def directory(
     if meet_port == port:
         raise click.UsageError(f"--meet-port {port} is the directory's own port; choose another, such as 7701")
     store = EntryStore(folder)
-    _rescan(store)
+
+    def rescan() -> None:
+        for line in store.rescan(time.time()):
+            say(f"left out {line}", err=True)
+
+    rescan()
     if out is not None:
         from gossip.apps.directory.static import write
         from gossip.ui.console import counted
@@ -98,7 +93,7 @@ def directory(
     def watch() -> None:
         while not is_over.wait(RESCAN_EVERY_S):
             try:
-                _rescan(store)
+                rescan()
             except SpecError as error:  # a disk that is away for a while
                 click.echo(str(error), err=True)
 
@@ -107,20 +102,12 @@ def directory(
         if meet_port is not None:
             point = stack.enter_context(meet.meeting_point(meet_port, meet_host, relay_rate, relay_per_day))
         threading.Thread(target=watch, name="rescan", daemon=True).start()
-        shown = "localhost" if host in ("127.0.0.1", "0.0.0.0") else host
-        click.echo(f"http://{shown}:{port}/" + (f"?key={key}" if key else ""))
+        click.echo(page_url(host, port, key))
         if point is not None:
             click.echo(meet.introduction(point))
             threading.Thread(target=meet.report_changes, args=(point, is_over.wait), name="report", daemon=True).start()
         uvicorn.Server(config).run(sockets=[open_port])
         is_over.set()
-
-
-def _rescan(store: EntryStore) -> None:
-    from gossip.ui.streams import printable
-
-    for line in store.rescan(time.time()):
-        click.echo(f"left out {printable(line)}", err=True)
 
 
 def _key_in(path: Path) -> str:

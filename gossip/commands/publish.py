@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from gossip.commands.options import duration
+from gossip.commands.options import PATH, as_json, flag, option, seconds, text_option
+from gossip.commands.output import print_json
 from gossip.errors import GossipError, SpecError
 
 if TYPE_CHECKING:
@@ -22,33 +23,25 @@ VALID_S, VALID_KEPT_S = 86_400.0, 3_600.0  # by default; the latter with --keep,
 
 @click.command()
 @click.argument("run", default="", metavar="[RUN]")
-@click.option("--title", help="What is trained, for people who have never heard of it.")
-@click.option("--description", default="", help="More about it: whose it is, and what the model will be used for.")
-@click.option(
-    "--into",
-    "places",
+@option("--title", "What is trained, for people who have never heard of it.")
+@text_option("--description", "More about it: whose it is, and what the model will be used for.")
+@option(
+    "--into FOLDER|URL",
+    "Directory: a folder, or the address of a served one; repeatable.",
+    name="places",
     required=True,
     multiple=True,
-    metavar="FOLDER|URL",
-    help="Directory: a folder, or the address of a served one; repeatable.",
 )
-@click.option("--keep", is_flag=True, help="Refresh the entry every 10 min, until the run is over.")
-@click.option("--remove", "is_removed", is_flag=True, help="Withdraw the entry.")
-@click.option(
-    "--valid",
-    "valid_s",
-    default="",
-    metavar="TIME",
-    callback=duration,
-    help="How long the entry and its ticket are valid, at most 31 days.  [default: 1 day; with --keep 1 h]",
+@flag("--keep", "Refresh the entry every 10 min, until the run is over.")
+@flag("--remove", "Withdraw the entry.", name="is_removed")
+@text_option(
+    "--valid TIME",
+    "How long the entry and its ticket are valid, at most 31 days.  [default: 1 day; with --keep 1 h]",
+    name="valid_s",
+    read=seconds,
 )
-@click.option(
-    "--owner-key",
-    "key_file",
-    type=click.Path(path_type=Path),
-    help="File with the owner's key.  [default: owner.key of the run]",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
+@option("--owner-key", "File with the owner's key.  [default: owner.key of the run]", name="key_file", type=PATH)
+@as_json
 def publish(
     run: str,
     title: str | None,
@@ -58,7 +51,6 @@ def publish(
     is_removed: bool,
     valid_s: float,
     key_file: Path | None,
-    as_json: bool,
 ) -> None:
     """Let strangers find an active run, and join it.
 
@@ -75,9 +67,8 @@ def publish(
     from gossip.apps.directory.contacts import REFRESH_S
     from gossip.apps.directory.entry import VALID_MAX_S
     from gossip.apps.directory.publishing import Publisher, report_members
-    from gossip.observe import strict_json
 
-    if valid_s > VALID_MAX_S:
+    if valid_s and valid_s > VALID_MAX_S:
         raise click.UsageError("--valid: expected 31 days at most")
     if is_removed and keep:
         raise click.UsageError("--remove and --keep contradict each other; leave out one")
@@ -101,8 +92,7 @@ def publish(
         click.echo(f"told {_listed(places)} where the members are now")
         if keep:
             _repeat(lambda: report_members(folder, places), REFRESH_S, folder)
-    if as_json:
-        click.echo(strict_json(result | {"into": places}))
+    print_json(result | {"into": places})
 
 
 def _run_of(given: str) -> RunFolder:

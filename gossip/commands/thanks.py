@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.commands.options import FILE, as_json, option
+from gossip.commands.output import print_json
 from gossip.errors import SpecError, writing_to
 
 if TYPE_CHECKING:
@@ -20,11 +22,9 @@ PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
 
 @click.command()
 @click.argument("run", metavar="RUN")
-@click.option(
-    "--out", metavar="FILE.md", type=click.Path(path_type=Path, dir_okay=False), help="Also write a Markdown page."
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
-def thanks(run: str, out: Path | None, as_json: bool) -> None:
+@option("--out FILE.md", "Also write a Markdown page.", type=FILE)
+@as_json
+def thanks(run: str, out: Path | None) -> None:
     """Show who has helped a run, while it trains and afterwards.
 
     A member is credited with the work that its peers or your audits vouch for. People appear under the names that they
@@ -32,7 +32,6 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
 
     Example: gossip thanks runs/mnist-mlp --out THANKS.md
     """
-    from gossip.observe import strict_json
     from gossip.runs import RunFolder
     from gossip.runs.pidfile import running_pid
     from gossip.ui.streams import printable
@@ -52,8 +51,7 @@ def thanks(run: str, out: Path | None, as_json: bool) -> None:
         click.echo(f"{samples:>15,}  {exchanges:>9,}  {seconds / 3600:>7,.1f}  {each.key.hex()[:8]}  {name.strip()}")
     if any(map(running_pid, (folder.path, *folder.path.glob("nodes/*/")))):
         click.echo("the run goes on: the latest work is not counted yet", err=True)
-    if as_json:
-        click.echo(strict_json({"run": str(folder.path), "helpers": [_as_json(each) for each in helped]}))
+    print_json({"run": str(folder.path), "helpers": [_as_json(each) for each in helped]})
 
 
 def helped_in(run: RunFolder) -> list[Helped]:

@@ -63,10 +63,8 @@ def who_helped(
         claims = [(weight, says[member]) for weight, says in others if weight and member in says]
         if own != {member}:
             claims.append((heaviest, ours.get(member, Work())))
-        samples, seconds = (
-            lower_median([(weight, figure(work)) for weight, work in claims])
-            for figure in (lambda work: work.samples, lambda work: work.seconds)
-        )
+        samples = lower_median((weight, work.samples) for weight, work in claims)
+        seconds = lower_median((weight, work.seconds) for weight, work in claims)
         # A reporter has exchanged with a member about as often as with us.
         exchanges = sum(min(weight, work.exchanges) for weight, work in claims)
         work = Work(exchanges, max(samples, audited.get(member, 0)), seconds)

@@ -12,6 +12,7 @@ import hmac
 import secrets
 from pathlib import Path
 
+from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -22,6 +23,7 @@ KEY_FILE = ".board.key"  # in the folder of runs: the address stays the same aft
 HEAD = "gossip board key 1: "
 COOKIE_S = 180 * 86_400
 HEADER = "x-gossip-board"  # on everything that changes something
+# Headers that keep others from framing the page, or scripts from being slipped into it.
 PROTECTION = {
     "Cache-Control": "no-cache",  # after an update no old script may meet a new server
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; "
@@ -51,12 +53,14 @@ class OnlyWithKey:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        request = Request(scope, receive)
-        answer = self._refusal(request)
-        if answer is None:
-            await self._app(scope, receive, _protected(send))
-        else:
-            await answer(scope, receive, _protected(send))
+
+        async def send_protected(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(PROTECTION)
+            await send(message)
+
+        answer = self._refusal(Request(scope, receive)) or self._app
+        await answer(scope, receive, send_protected)
 
     def _refusal(self, request: Request) -> Response | None:
         """What to answer instead of the application; None where it may answer."""
@@ -74,17 +78,3 @@ class OnlyWithKey:
         if request.method not in ("GET", "HEAD") and HEADER not in request.headers:
             return PlainTextResponse("Only the board's own page may do that.", 403)
         return None
-
-
-def _protected(send: Send) -> Send:
-    """The same with headers that keep others from framing the page, or scripts from being slipped into it."""
-
-    async def wrapped(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            message["headers"] = [
-                *message.get("headers", []),
-                *((name.lower().encode(), value.encode()) for name, value in PROTECTION.items()),
-            ]
-        await send(message)
-
-    return wrapped

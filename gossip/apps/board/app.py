@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -102,8 +101,8 @@ class Board:
         return found
 
     def _log(self, asked: dict[str, Any]) -> Any:
-        job = self._listing.job_of(asked["id"]) if self._folder(asked) else ""
-        return (log_texts(self._listing.folder / job) if job else {}) | log_texts(self._folder(asked))
+        run, job = self._folder(asked), self._listing.job_of(asked["id"])
+        return (log_texts(self._listing.folder / job) if job else {}) | log_texts(run)
 
     def _model(self, asked: dict[str, Any]) -> Any:
         return models.for_browser(self._folder(asked))
@@ -169,11 +168,10 @@ class Board:
                 state = await run_in_threadpool(self._state_of, run, name, last)
                 if state["last"] > last or (told and state["state"] != told):  # some end without a word
                     last = max(last, state["last"])
-                    told = state["state"]
                     yield f"id: {last}\ndata: {strict_json(state)}\n\n"
                 else:
-                    told = told or state["state"]
                     yield ": nothing new\n\n"
+                told = state["state"]
                 await asyncio.sleep(LIVE_EVERY_S)
 
         return StreamingResponse(news(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
@@ -194,11 +192,11 @@ class Board:
         except GossipError as error:
             return {"error": str(error)}
 
-    async def _saved(self, request: Request) -> Response:
+    def _saved(self, request: Request) -> Response:
         """The drawing page with these models in it, as one file."""
         names = request.query_params.getlist("id")[:COMPARED_MAX]
         try:
-            found = [await run_in_threadpool(models.for_browser, self._folder({"id": name})) for name in names]
+            found = [models.for_browser(self._folder({"id": name})) for name in names]
         except GossipError as error:
             return PlainTextResponse(str(error), 400)
         headers = {"Content-Disposition": 'attachment; filename="draw.html"'}
@@ -236,12 +234,6 @@ class _Json(JSONResponse):
 
 def application(folder: Path, key: str) -> ASGIApp:
     """The whole board. folder: of runs."""
-    board = Board(folder)
     # Compressing a stream of events would hold them back.
-    return Starlette(
-        routes=board.routes,
-        middleware=[
-            Middleware(partial(OnlyWithKey, key=key)),
-            Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4),
-        ],
-    )
+    compress = Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4)
+    return Starlette(routes=Board(folder).routes, middleware=[Middleware(OnlyWithKey, key=key), compress])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,8 +20,6 @@ from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 
-MLFLOW_AT_ONCE = 1_000  # metrics in one call, as MLflow allows
-MLFLOW_PARAMS = 100  # likewise
 TEXT_MAX = 500  # of a setting
 MLFLOW_TAG = "gossip.run"
 MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}  # other ended runs were killed
@@ -63,11 +61,7 @@ def send(run: Path, to: str, place: str = "") -> str:
 
     place: a folder, or for MLflow a tracking URI; "" for what that program takes by itself.
     """
-    senders: dict[str, Callable[[Run, str], str]] = {
-        "tensorboard": _to_tensorboard,
-        "mlflow": _to_mlflow,
-        "wandb": _to_wandb,
-    }
+    senders = {"tensorboard": _to_tensorboard, "mlflow": _to_mlflow, "wandb": _to_wandb}
     found = _opened(run)
     if not found.after({}):
         raise SpecError(f"{run}: no curves in it yet")
@@ -107,11 +101,13 @@ def _to_tensorboard(run: Run, place: str) -> str:
     """Event files in a folder, as `tensorboard --logdir` reads them; settings as its HParams plugin has them."""
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
+    from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
     folder = _tensorboard_folder(Path(place or "tensorboard"), run)
-    copied, has_settings = _in_tensorboard(folder)
+    copied = _in_tensorboard(folder)
+    has_settings = SESSION_START_INFO_TAG in copied
     points = run.after(copied)
     if points or not has_settings:
         writer = EventFileWriter(str(folder), filename_suffix=f".{run.key}")
@@ -138,22 +134,17 @@ def _tensorboard_folder(place: Path, run: Run) -> Path:
     raise AssertionError
 
 
-def _in_tensorboard(folder: Path) -> tuple[dict[str, tuple[int, int]], bool]:
-    """What was copied there, and whether that includes settings. A copy that was interrupted ends somewhere."""
+def _in_tensorboard(folder: Path) -> Copied:
+    """What was copied there; the settings have a name too. A copy that was interrupted ends somewhere."""
     from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
-    from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG
 
     copied: dict[str, tuple[int, int]] = {}
-    has_settings = False
     for path in sorted(folder.glob("*tfevents*")):
         for event in EventFileLoader(str(path)).Load():
             for value in event.summary.value:
-                if value.tag == SESSION_START_INFO_TAG:
-                    has_settings = True
-                else:
-                    at = round(1000 * event.wall_time), event.step
-                    copied[value.tag] = max(copied.get(value.tag, at), at)
-    return copied, has_settings
+                at = round(1000 * event.wall_time), event.step
+                copied[value.tag] = max(copied.get(value.tag, at), at)
+    return copied
 
 
 # -- MLflow ----------------------------------------------------------------------------------------------------
@@ -172,20 +163,12 @@ def _to_mlflow(run: Run, place: str) -> str:
         name: max((metric.timestamp, metric.step) for metric in client.get_metric_history(made.info.run_id, name))
         for name in made.data.metrics
     }
-    for some in _lots((Param(key, value) for key, value in run.texts.items()), MLFLOW_PARAMS):
-        client.log_batch(made.info.run_id, params=some)  # the same ones again change nothing
-    metrics = (Metric(point.name, point.value, point.ms, point.step) for point in run.after(copied))
-    for some in _lots(metrics, MLFLOW_AT_ONCE):
-        client.log_batch(made.info.run_id, metrics=some)
+    params = [Param(key, value) for key, value in run.texts.items()]  # the same ones again change nothing
+    metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.after(copied)]
+    client.log_batch(made.info.run_id, metrics, params)  # it divides them into requests of the size that servers allow
     if run.state not in UNDER_WAY:
         client.set_terminated(made.info.run_id, MLFLOW_STATES.get(run.state, "KILLED"))
     return f"run {made.info.run_id} of MLflow's experiment gossip"
-
-
-def _lots(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    rest = iter(items)
-    while some := list(itertools.islice(rest, size)):
-        yield some
 
 
 # -- Weights & Biases ------------------------------------------------------------------------------------------

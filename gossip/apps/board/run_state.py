@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import functools
 import threading
 from collections.abc import Iterator
 from operator import itemgetter
@@ -35,16 +36,13 @@ class OpenRuns:
     """The logs of runs that are open in a browser. Safe to use from several threads."""
 
     def __init__(self) -> None:
-        self._logs: dict[Path, RunHistory] = {}
+        self._log_of = functools.lru_cache(OPEN_MAX)(lambda run: RunHistory(run / "events.jsonl"))
         self._lock = threading.Lock()
 
     def refresh(self, run: Path, since: float = 0.0) -> dict[str, Any]:
         """The state of a run. since: only points and events later than this time."""
         with self._lock:
-            log = self._logs.pop(run) if run in self._logs else RunHistory(run / "events.jsonl")
-            self._logs[run] = log
-            if len(self._logs) > OPEN_MAX:
-                del self._logs[next(iter(self._logs))]  # the least recently used
+            log = self._log_of(run)
             with contextlib.suppress(FileNotFoundError):  # of a run that is only being prepared
                 log.update()
             return _state(log, since, has_like_shards(run))

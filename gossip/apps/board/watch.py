@@ -5,7 +5,6 @@ Messages go through Apprise, to mail, chats or phones: one URL each (https://git
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -51,7 +50,7 @@ def by_apprise(urls: Sequence[str]) -> Tell:
 
 
 class Watch:
-    """Runs on a thread of its own until `stop`."""
+    """Reports findings, failed and silent nodes, and the end of each run."""
 
     def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
         """if_sick: "tell", "halve" or "stop", for runs whose owner's key is here; the page may say otherwise."""
@@ -60,17 +59,11 @@ class Watch:
         self._heard: dict[tuple[str, str], tuple[float, float]] = {}  # by run and node: its last status's t, and when
         self._gone: set[tuple[str, str]] = set()
         self._halved: dict[str, int] = {}
-        self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
-    def start(self) -> None:
-        self._thread.start()
-
-    def stop(self) -> None:
-        self._is_over.set()
-
-    def _run(self) -> None:
-        while not self._is_over.wait(POLL_EVERY_S):
+    def run(self) -> None:
+        """Poll until the process ends. For a daemon thread."""
+        while True:
+            time.sleep(POLL_EVERY_S)
             try:
                 self.poll(time.perf_counter())
             except Exception as error:  # one run with strange files must not leave all others unwatched

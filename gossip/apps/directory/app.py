@@ -5,8 +5,10 @@ openapi.json, beside this file, describes the requests and answers.
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import hmac
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -104,13 +106,11 @@ class Directory:
         return _json({"id": entry.id, "expires": entry.expires}, 201)
 
     async def _default(self, request: Request) -> Response:
-        asked, limits = request.query_params, {}
-        for name in ("memory", "disk"):
-            if asked.get(name):
-                limits[f"{name}_bytes"] = _read(name, asked[name], bytes_of)
-        hours = _read("hours", asked["hours"], _hours) if asked.get("hours") else HOURS
+        memory = _parameter(request, "memory", bytes_of, math.inf)
+        disk = _parameter(request, "disk", bytes_of, math.inf)
+        hours = _parameter(request, "hours", _hours, HOURS)
         entries = self._store.entries
-        found = best((kept.entry for kept in entries.values()), time.time(), hours=hours, **limits)
+        found = best((kept.entry for kept in entries.values()), time.time(), memory, disk, hours)
         if found is None:
             raise HTTPException(404, "no open run here that such a machine could help; see /list for all")
         return _json(entries[found.id].text)
@@ -151,21 +151,18 @@ async def _body(request: Request, expected: str) -> bytes:
     return bytes(content)
 
 
-def _read(name: str, text: str, reader: Callable[[str], float]) -> float:
+def _parameter(request: Request, name: str, reader: Callable[[str], float], default: float) -> float:
     try:
-        return reader(text)
+        return reader(text) if (text := request.query_params.get(name)) else default
     except SpecError as error:
         raise HTTPException(400, f"{name} = {error}") from error
 
 
 def _hours(text: str) -> float:
-    try:
-        hours = float(text)
-    except ValueError:
-        hours = 0.0
-    if not 0 < hours <= HOURS_MAX:
-        raise SpecError(f"{text!r}: expected a number of hours above 0, such as 2")
-    return hours
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) <= HOURS_MAX:
+            return float(text)
+    raise SpecError(f"{text!r}: expected a number of hours above 0, such as 2")
 
 
 def _json(said: bytes | dict[str, Any], status: int = 200, headers: dict[str, str] | None = None) -> Response:

@@ -62,14 +62,12 @@ def trainings(
 
 def send(address: str, entry: bytes, key: str = "") -> None:
     """Send a signed entry to a directory. Raises NetworkError, with the directory's reason where it refuses."""
-    with _client() as web:
+    with _client(address) as web:
         with contextlib.suppress(ValueError, TypeError, KeyError):
             if parse_json(_ask(web, address, key, entry))["id"]:
                 return
         # After a redirect by 301 or 302, say from http to https, only the question was sent on.
-        raise NetworkError(
-            f"{_host(address)}: did not take the entry; is this a directory's address, or is it at https://?"
-        )
+        raise NetworkError("did not take the entry; is this a directory's address, or is it at https://?")
 
 
 def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
@@ -77,13 +75,13 @@ def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact]
 
     report: those that we know, which it gets first.
     """
-    with _client() as web:
+    with _client(address) as web:
         try:
             found = read_contacts(_ask(web, address, key, msgspec.json.encode(report) if report else None, run_id))
         except ValueError as error:
-            raise NetworkError(f"{_host(address)}: has no list of members; is this a directory's address?") from error
+            raise NetworkError("has no list of members; is this a directory's address?") from error
         if not set(report) <= set(found):
-            raise NetworkError(f"{_host(address)}: did not take the members' addresses; is it at https://?")
+            raise NetworkError("did not take the members' addresses; is it at https://?")
     return found
 
 
@@ -116,25 +114,23 @@ def _print(line: str) -> None:
 
 
 @contextlib.contextmanager
-def _client() -> Iterator[WebClient]:
-    """A NetworkError within this context names the proxy, if one was used: the answer may be the proxy's own."""
+def _client(address: str) -> Iterator[WebClient]:
+    """A NetworkError within this context gets the address, and the proxy if one was used: the answer may be its own."""
     web = WebClient()
     try:
         yield web
     except NetworkError as error:
-        if not web.proxy_note:
-            raise
-        raise NetworkError(f"{error}{web.proxy_note}".replace("?; the request", "? The request")) from error
+        without_key = address.partition("?")[0][:200]
+        message = f"{without_key}: {error}{web.proxy_note}"
+        raise NetworkError(message.replace("?; the request", "? The request")) from error
 
 
 def _list_of(address: str, key: str, on_received: Callable[[int], object]) -> list[dict[str, Any]]:
-    with _client() as web:
+    with _client(address) as web:
         try:
             return msgspec.json.decode(_ask(web, address, key, on_received=on_received), type=list[dict[str, Any]])
         except (ValueError, RecursionError) as error:
-            raise NetworkError(
-                f"{_host(address)}: has no list of runs ({error}); is this a directory's address?"
-            ) from error
+            raise NetworkError(f"has no list of runs ({error}); is this a directory's address?") from error
 
 
 def _ask(
@@ -158,15 +154,15 @@ def _ask(
             if len(data) <= most and answer.headers.get("Content-Encoding") == "gzip":
                 data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(most + 1)
     except (zlib.error, gzip.BadGzipFile, EOFError) as error:
-        raise NetworkError(f"{_host(address)}: its answer is damaged ({error}); try again later") from error
+        raise NetworkError(f"its answer is damaged ({error}); try again later") from error
     except urllib.error.HTTPError as error:
-        raise NetworkError(f"{_host(address)}: {_reason(error)}") from error
+        raise NetworkError(_reason(error)) from error
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         why = cause(reason) if isinstance(reason, Exception) else reason
-        raise NetworkError(f"{_host(address)}: cannot be reached ({why}); is the address right?") from error
+        raise NetworkError(f"cannot be reached ({why}); is the address right?") from error
     if len(data) > most:
-        raise NetworkError(f"{_host(address)}: its answer has more than {most:,} bytes; is this a directory's address?")
+        raise NetworkError(f"its answer has more than {most:,} bytes; is this a directory's address?")
     return data
 
 
@@ -184,8 +180,3 @@ def _url(address: str, key: str, run_id: str) -> str:
     asked = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": run_id} if run_id else {})
     path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if run_id else LIST}"
     return urlunsplit((parts.scheme, parts.netloc, path, urlencode(asked), ""))
-
-
-def _host(address: str) -> str:
-    """The address without its key, for messages."""
-    return address.partition("?")[0][:200]

@@ -34,7 +34,6 @@ from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import Status, Update
 from gossip.protocol.interface.routes import meeting_point_of
 from gossip.runs import RunFolder
-from gossip.spec import Experiment
 from gossip.ui.streams import printable
 from gossip.util.text import parse_json
 
@@ -64,50 +63,69 @@ class Publisher:
 
         Raises GossipError, which says where that failed; all other places have the entry then.
         """
-        return _deliver(self._entry(valid_s), places)
-
-    def remove(self, places: Iterable[str]) -> Entry:
-        """Replace the entry by one that nobody shows. No member has to run for that. Raises GossipError."""
-        entry = Entry(
-            id="",
-            title=self._title,
-            description="",
-            ticket="NONE",
-            memory_bytes=0,
-            disk_bytes=0,
-            members=0,
-            until=None,
-            swarm=swarm_of_run(self._run).swarm_id.hex(),
-            made=round(time.time(), 3),
-            expires=REMOVED,
-        )
-        return _deliver(signed(entry, {}, self._key), places)
-
-    def _entry(self, valid_s: float) -> bytes:
         (swarm, living), now = _survey(self._run), time.time()
         seeds = [(member.address, member.key) for member in living if member.address]
         accuracies = [member.status.accuracy for member in living if member.status.accuracy >= 0]
-        entry = Entry(
-            id="",
-            title=self._title,
+        return self._sign_and_send(
+            places,
+            parse_json(self._experiment.canonical()),
             description=self._description,
             ticket=ticket_of(self._run, seeds, valid_s, now).text(),
             members=len(living),
             until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
-            swarm=swarm_of_run(self._run).swarm_id.hex(),
-            made=round(now, 3),
             expires=int(now + valid_s),
             accuracy=round(sum(accuracies) / len(accuracies), 4) if accuracies else None,
             curve=curve_of(self._run),
             **speed_of(member.status for member in living),
             **self._facts,
         )
-        return signed(entry, parse_json(self._experiment.canonical()), self._key)
+
+    def remove(self, places: Iterable[str]) -> Entry:
+        """Replace the entry by one that nobody shows. No member has to run for that. Raises GossipError."""
+        empty = {"description": "", "ticket": "NONE", "memory_bytes": 0, "disk_bytes": 0, "members": 0, "until": None}
+        return self._sign_and_send(places, {}, expires=REMOVED, **empty)
+
+    def _sign_and_send(self, places: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
+        """fields: of Entry."""
+        swarm, now = swarm_of_run(self._run).swarm_id.hex(), time.time()
+        unsigned = Entry(id="", title=self._title, swarm=swarm, made=round(now, 3), **fields)
+        text = signed(unsigned, experiment, self._key)
+        entry = read_entry(parse_json(text), now)
+
+        def deliver(place: str) -> None:
+            if is_url(place):
+                send(place, text)
+            else:
+                write_atomically(folder_of(place) / f"{entry.id}.json", text)
+
+        _at_each(places, deliver)
+        return entry
 
     @cached_property
     def _facts(self) -> dict[str, Any]:
         """What is trained, on what, and what a member needs for that: fields of an entry."""
-        return _of_experiment(self._experiment)
+        from gossip.training.building import model_of
+
+        experiment = self._experiment
+        recipe, parameters = experiment.recipe, model_of(experiment).dim
+        memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
+        if backbone := backbone_to_run(experiment):
+            disk += backbone.bytes
+        if recipe.is_chunked:  # a member holds as much of the training data as it has room for
+            memory -= recipe.train_samples * (recipe.image_bytes + 1)
+        files = (
+            DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
+            for file in recipe.files
+        )
+        return {
+            "memory_bytes": int(memory),
+            "disk_bytes": int(DISK_BYTES + disk + MODEL_COPIES * parameters),
+            "needs_own_data": recipe.is_own,
+            "parameters": parameters,
+            "samples": recipe.train_samples,
+            "classes": len(recipe.classes),
+            "dataset": tuple(files),
+        }
 
 
 def report_members(run: RunFolder, places: Iterable[str]) -> str:
@@ -132,19 +150,6 @@ def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     if not any(member.address for member in living):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")
     return swarm, living
-
-
-def _deliver(text: bytes, places: Iterable[str]) -> Entry:
-    entry = read_entry(parse_json(text), time.time())
-
-    def deliver(place: str) -> None:
-        if is_url(place):
-            send(place, text)
-        else:
-            write_atomically(folder_of(place) / f"{entry.id}.json", text)
-
-    _at_each(places, deliver)
-    return entry
 
 
 def _at_each(places: Iterable[str], do: Callable[[str], object]) -> None:
@@ -186,30 +191,6 @@ def _text(name: str, given: str, least: int, most: int) -> str:
     if not least <= len(given) <= most:
         raise SpecError(f"--{name}: {len(given):,} characters, expected {least} to {most:,}")
     return printable(given)
-
-
-def _of_experiment(experiment: Experiment) -> dict[str, Any]:
-    from gossip.training.building import model_of
-
-    recipe, parameters = experiment.recipe, model_of(experiment).dim
-    memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
-    if backbone := backbone_to_run(experiment):
-        disk += backbone.bytes
-    if recipe.is_chunked:  # a member holds as much of the training data as it has room for
-        memory -= recipe.train_samples * (recipe.image_bytes + 1)
-    files = (
-        DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
-        for file in recipe.files
-    )
-    return {
-        "memory_bytes": int(memory),
-        "disk_bytes": int(DISK_BYTES + disk + MODEL_COPIES * parameters),
-        "needs_own_data": recipe.is_own,
-        "parameters": parameters,
-        "samples": recipe.train_samples,
-        "classes": len(recipe.classes),
-        "dataset": tuple(files),
-    }
 
 
 def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:

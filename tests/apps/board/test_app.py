@@ -20,6 +20,7 @@ from gossip.apps.board.watch import Watch, by_apprise
 from gossip.apps.queue.store import Store
 from gossip.apps.volunteer.notice import write_notice
 from gossip.apps.volunteer.settings import state_folder
+from gossip.commands.board import page_url
 from gossip.errors import GossipError, SpecError
 from gossip.history import WHOLE_BYTES, RunHistory
 from gossip.platforms.files import is_private
@@ -347,3 +348,10 @@ def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkey
     with PidFile(state_folder()):
         assert page.get("/api/runs").json()["volunteer"] == 'training "Bears"'
     assert page.get("/api/runs").json()["volunteer"] == ""
+
+
+@pytest.mark.parametrize(
+    ("host", "shown"), [("0.0.0.0", "localhost"), ("lab", "lab"), ("::1", "[::1]"), ("::", "[::1]")]
+)
+def test_the_printed_address_is_a_url_with_ipv6_too(host: str, shown: str) -> None:
+    assert page_url(host, 7780, "k") == f"http://{shown}:7780/?key=k"
