@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import sys
+import time
 from pathlib import Path
+from typing import Any
 
 import click
 
-from gossip.commands.options import duration
+from gossip.commands.options import flag, json_flag, option, seconds, text_option
+from gossip.commands.output import print_json, say, wants_json
 from gossip.errors import SpecError
 
 UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 
-def _size(context: click.Context, option: click.Parameter, text: str) -> int:
+def _size(text: str) -> int:
     match = re.fullmatch(r"\s*([0-9]+(?:\.[0-9]*)?)\s*([kmgt]?)i?b?\s*", text.lower())
     size = float(match[1]) * UNITS[match[2]] if match else 0
     if match is None or size > 1e18:
@@ -22,9 +28,9 @@ def _size(context: click.Context, option: click.Parameter, text: str) -> int:
 
 
 @click.group(invoke_without_command=True)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
+@json_flag("Print one JSON object instead of text.")
 @click.pass_context
-def queue(context: click.Context, as_json: bool) -> None:
+def queue(context: click.Context) -> None:
     """Queue commands to run in the background.
 
     Without a subcommand, lists the jobs. They run one after the other, or side by side if each needs only some of the
@@ -38,67 +44,44 @@ def queue(context: click.Context, as_json: bool) -> None:
         return
     from gossip.apps.queue.scheduler import ensure
     from gossip.apps.queue.store import Store
-    from gossip.observe import strict_json
 
     ensure()
     with Store() as store:
-        jobs = store.jobs()
-    if as_json:
-        click.echo(strict_json({"jobs": [job.shown() for job in jobs]}))
+        jobs = [job.shown() for job in store.jobs()]
+    if wants_json():
+        print_json({"jobs": jobs})
     elif not jobs:
         click.echo("nothing was queued yet; add a command: gossip queue add -- gossip train experiment.toml")
     else:
-        _show([job.shown() for job in jobs])
+        _show(jobs)
 
 
 @queue.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--name", default="", help="Name of the job and of its run.  [default: the program's name]")
-@click.option(
-    "--cores", type=click.IntRange(min=1), help="Number of cores that the job needs.  [default: all; 1 with --on]"
-)
-@click.option("--memory", default="0", metavar="SIZE", callback=_size, help="Memory that the job needs, such as 4GB.")
-@click.option("--gpus", default=0, type=click.IntRange(min=0), help="Number of GPUs to reserve for the job.")
-@click.option(
-    "--disk",
+@text_option("--name", "Name of the job and of its run.  [default: the program's name]")
+@option("--cores", "Number of cores that the job needs.  [default: all; 1 with --on]", type=click.IntRange(min=1))
+@option("--memory SIZE", "Memory that the job needs, such as 4GB.", default="0", read=_size, show_default=False)
+@option("--gpus", "Number of GPUs to reserve for the job.", default=0, type=click.IntRange(min=0))
+@option(
+    "--disk SIZE",
+    "Free disk space that the job needs to start, such as 10GB.",
     default="0",
-    metavar="SIZE",
-    callback=_size,
-    help="Free disk space that the job needs to start, such as 10GB.",
+    read=_size,
+    show_default=False,
 )
-@click.option("--priority", default=0, help="Jobs with a higher priority run first.", show_default=True)
-@click.option(
-    "--after", multiple=True, type=int, metavar="JOB", help="Start only when this job has succeeded; repeatable."
-)
-@click.option(
+@option("--priority", "Jobs with a higher priority run first.", default=0, show_default=True)
+@option("--after JOB", "Start only when this job has succeeded; repeatable.", multiple=True, type=int)
+@option(
     "--retry",
+    "Number of times to try again if the job fails or is interrupted.",
+    name="retries",
     default=0,
     type=click.IntRange(min=0),
-    help="Number of times to try again if the job fails or is interrupted.",
 )
-@click.option("--limit", default="", metavar="TIME", callback=duration, help="Time limit, such as 2h.")
-@click.option(
-    "--on",
-    "place",
-    default="",
-    metavar="HOST|slurm",
-    help="Run on this host through ssh, or in Slurm.  [default: this machine]",
-)
-@click.option("--folder", default=None, help="Folder to run in.  [default: this folder; on a host, the home folder]")
-def add(
-    command: tuple[str, ...],
-    name: str,
-    cores: int | None,
-    memory: int,
-    gpus: int,
-    disk: int,
-    priority: int,
-    after: tuple[int, ...],
-    retry: int,
-    limit: float,
-    place: str,
-    folder: str | None,
-) -> None:
+@text_option("--limit TIME", "Time limit, such as 2h.", name="limit_s", read=seconds)
+@text_option("--on HOST|slurm", "Run on this host through ssh, or in Slurm.  [default: this machine]", name="place")
+@option("--folder", "Folder to run in.  [default: this folder; on a host, the home folder]", default=None)
+def add(command: tuple[str, ...], name: str, cores: int | None, place: str, folder: str | None, **fields: Any) -> None:
     """Add a command to the queue.
 
     COMMAND is a program with its options, or a shell command line in quotes. It runs in this folder, with this
@@ -110,9 +93,6 @@ def add(
 
     Example: gossip queue add --cores 2 -- python train.py --lr 0.1
     """
-    import os
-    import shutil
-
     from gossip.apps.queue.backends import place_of
     from gossip.apps.queue.scheduler import Capacity, ensure, why_never
     from gossip.apps.queue.store import Store
@@ -130,19 +110,16 @@ def add(
         here = Path.cwd()
     except FileNotFoundError as error:
         raise SpecError("the folder you are in is gone; go to another one") from error
-    if is_ours and not (here / (folder or "")).is_dir():
+    local = here / (folder or "")
+    if is_ours and not local.is_dir():
         raise SpecError(f"--folder {folder}: no such folder")
-    if not str(here / (folder or "")).isprintable():
-        raise SpecError(
-            f"{str(here / (folder or ''))!r}: the folder's name has characters that cannot be printed; rename it"
-        )
+    if not str(local).isprintable():
+        raise SpecError(f"{str(local)!r}: the folder's name has characters that cannot be printed; rename it")
+    fields |= {"place": place, "folder": str(local) if is_ours else folder or "", "origin": str(here)}
+    fields["limit_s"] = fields["limit_s"] or 0.0
+    cores = cores or (1 if place else machine.cores)
     with Store() as store:
-        number = store.add(
-            command, folder=str(here / (folder or "")) if is_ours else folder or "",
-            cores=cores or (machine.cores if not place else 1), name=name or plain,
-            memory=memory, gpus=gpus, disk=disk, priority=priority, after=after, retries=retry, limit_s=limit,
-            place=place, origin=str(here), environment=os.environ,
-        )  # fmt: skip
+        number = store.add(command, cores=cores, name=name or plain, environment=os.environ, **fields)
         job = store.job(number)
         if not place and (why := why_never(job, machine)):
             store.cancel(number)
@@ -195,9 +172,6 @@ def move(job: int, priority: int) -> None:
 @click.argument("job", type=int)
 def log(job: int) -> None:
     """Print the output of a job."""
-    import shutil
-    import sys
-
     from gossip.apps.queue.store import Store
 
     with Store() as store:
@@ -210,7 +184,7 @@ def log(job: int) -> None:
 
 
 @queue.command()
-@click.option("--stay", is_flag=True, help="When the queue is empty, wait for new jobs.")
+@flag("--stay", "When the queue is empty, wait for new jobs.")
 def run(stay: bool) -> None:
     """Run the queue in this terminal until it is empty.
 
@@ -223,9 +197,7 @@ def run(stay: bool) -> None:
 
 
 @queue.command()
-@click.option(
-    "--install", "is_installed", is_flag=True, help="Write the unit to ~/.config/systemd/user instead of printing it."
-)
+@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="is_installed")
 def unit(is_installed: bool) -> None:
     """Print a systemd user unit that keeps the queue running.
 
@@ -242,13 +214,10 @@ def unit(is_installed: bool) -> None:
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {QUEUE_UNIT}")
     click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
     click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts what runs)")
-    for line in install_warnings(is_sandboxed=False):
-        click.echo(line, err=True)
+    say(*install_warnings(is_sandboxed=False), err=True)
 
 
 def _show(jobs: list[dict]) -> None:
-    import time
-
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text

@@ -72,14 +72,10 @@ class Database:
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
         """Keep other processes of this machine out, where SQLite cannot."""
-        if self._has_locks:
+        with contextlib.ExitStack() as held:
+            if not self._has_locks:
+                held.callback(self._lock().release)
             yield
-            return
-        lock = self._lock()
-        try:
-            yield
-        finally:
-            lock.release()
 
     def _lock(self) -> Lock:
         deadline = time.perf_counter() + BUSY_S

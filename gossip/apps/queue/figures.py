@@ -123,15 +123,15 @@ def _meant(name: str, value: str, total: str | None, is_percent: bool) -> float 
         return number / whole if name == "accuracy" and 0 <= number <= whole and whole > 0 else None
     if is_percent and name.endswith("loss"):
         return None
-    number = number / 100 if is_percent else number
-    return _as_fraction(number, is_percent) if name == "accuracy" else number
+    if name == "accuracy":
+        return _as_fraction(number, is_percent)
+    return number / 100 if is_percent else number
 
 
-def _as_fraction(accuracy: float, is_one: bool = False) -> float | None:
-    """0.912 for 0.912 and for 91.2; None for what can be neither. is_one: it is a fraction already."""
-    if 1 < accuracy <= 100 and not is_one:
-        return accuracy / 100
-    return accuracy if 0 <= accuracy <= 1 else None
+def _as_fraction(accuracy: float, is_percent: bool = False) -> float | None:
+    """0.912 for 0.912 and for 91.2; None for what can be neither."""
+    fraction = accuracy / 100 if is_percent or accuracy > 1 else accuracy
+    return fraction if 0 <= fraction <= 1 else None
 
 
 def _of_json(text: str) -> dict[str, float]:

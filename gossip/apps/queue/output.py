@@ -12,7 +12,7 @@ from typing import Any
 
 from gossip.apps.queue.figures import all_figures, finite
 from gossip.apps.queue.printed_losses import PrintedLosses
-from gossip.observe import EventFile, EventLog, strict_json
+from gossip.observe import EventFile, EventLog, Silent, strict_json
 from gossip.training.loss_watch import Finding
 
 OUTPUT_BYTES_MAX = 256 << 20  # kept of what a command prints
@@ -33,7 +33,7 @@ class Output:
         self._log = (run / "output.log").open("ab", buffering=0)
         self._path = run / "events.jsonl"
         self._events = EventFile(self._path)
-        self._observe = EventLog(self._events, name, time.time, _Silent())
+        self._observe = EventLog(self._events, name, time.time, Silent())
         self._observe("started", {"pid": os.getpid()})
         self._losses = PrintedLosses()
         self._kept, self._rest = 0, b""
@@ -44,10 +44,7 @@ class Output:
         self._held: dict[str, Any] = {}  # the last one, where it was one too many
         self._began = self._touched = time.perf_counter()
 
-    def __enter__(self) -> Output:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._write_held()
         self._tell_of(self._losses.on_end())
         self._log.close()
@@ -118,12 +115,3 @@ class Output:
             if self._held:
                 self._events.write(strict_json(self._held) + "\n")
         self._held = {}
-
-
-class _Silent:
-    """The supervisor has no terminal."""
-
-    def say(self, line: str) -> None: ...
-    def on_ticket(self, ticket: str) -> None: ...
-    def on_event(self, event: dict[str, Any]) -> None: ...
-    def on_warm_up(self, done: int, total: int, name: str) -> None: ...

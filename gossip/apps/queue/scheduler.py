@@ -50,11 +50,8 @@ Machine = Capacity  # its name in earlier versions
 
 def _cards() -> int:
     """NVIDIA cards of this machine."""
-    program = shutil.which("nvidia-smi")
-    if program is None:
-        return 0
     try:
-        found = subprocess.run([program, "-L"], capture_output=True, text=True, timeout=20, check=False)
+        found = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return 0
     return sum(line.startswith("GPU ") for line in found.stdout.splitlines())

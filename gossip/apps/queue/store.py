@@ -12,10 +12,9 @@ import os
 import shlex
 import sqlite3
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from gossip.apps.queue.database import Database
@@ -82,6 +81,8 @@ class Job:
 
 
 COLUMNS = ", ".join(field.name for field in fields(Job))
+ONLY_OPEN = f"""where state not in {OVER} or pid != 0 or id in (
+    select value from jobs as waiting, json_each(waiting.after) where waiting.state = '{WAITING}')"""
 
 
 def queue_file() -> Path:
@@ -109,9 +110,7 @@ class Store:
     def __enter__(self) -> Store:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Raises SpecError where the file could not be read or written, such as on a full disk."""
         self._db.close()
         if isinstance(error, sqlite3.Error | OverflowError):  # the latter for a number of twenty digits
@@ -173,22 +172,8 @@ class Store:
 
         is_open: only those that have not ended, those for which they wait, and those whose command is still ending.
         """
-        only = (
-            f"""where state not in {OVER} or pid != 0 or id in (
-                select value from jobs as waiting, json_each(waiting.after) where waiting.state = '{WAITING}')"""
-            if is_open
-            else ""
-        )
-        rows = self._db.do(f"select {COLUMNS} from jobs {only}").rows
-        found = self._read_again(rows) if is_open else list(map(_job, rows))
-        order = {RUNNING: 0, CLAIMED: 0, WAITING: 1}
-        return sorted(
-            found,
-            key=lambda job: (
-                order.get(job.state, 2),
-                *((-job.priority, job.id) if job.state not in OVER else (-job.ended, -job.id)),
-            ),
-        )
+        rows = self._db.do(f"select {COLUMNS} from jobs {ONLY_OPEN if is_open else ''}").rows
+        return sorted(self._read_again(rows) if is_open else map(_job, rows), key=_position)
 
     def _read_again(self, rows: list[sqlite3.Row]) -> list[Job]:
         """The open jobs. The scheduler asks for them after each change, and most are as they were."""
@@ -263,16 +248,18 @@ class Store:
         if self.job(number).why != why:
             self._change(number, (WAITING,), why=why)
 
-    def _change(self, number: int, before: Iterable[str], **values: Any) -> bool:
+    def _change(self, number: int, states: Sequence[str], **values: Any) -> bool:
         """Change a job that is in one of these states, in one transaction. Returns whether it was."""
-        states = tuple(before)
         setting = ", ".join(f"{name} = ?" for name in values)
         holes = ", ".join("?" * len(states))
-        found = self._db.do(
-            f"update jobs set {setting} where id = ? and state in ({holes})",
-            [*values.values(), number, *states],
-        )
-        return found.changed == 1
+        update = f"update jobs set {setting} where id = ? and state in ({holes})"
+        return self._db.do(update, [*values.values(), number, *states]).changed == 1
+
+
+def _position(job: Job) -> tuple[int, float, int]:
+    if job.state in OVER:
+        return 2, -job.ended, -job.id
+    return 1 if job.state == WAITING else 0, -job.priority, job.id
 
 
 def _job(row: sqlite3.Row) -> Job:

@@ -7,6 +7,7 @@ command prints is kept in output.log; figures in it become the curves of a run.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import shlex
@@ -21,27 +22,15 @@ from typing import Any
 
 from gossip.apps.queue.backends import place_of
 from gossip.apps.queue.output import Output
-from gossip.apps.queue.store import (
-    BY_REQUEST,
-    CANCELLED,
-    CUT_OFF,
-    DONE,
-    FAILED,
-    INTERRUPTED,
-    RUNNING,
-    Job,
-    Store,
-    queue_file,
-)
+from gossip.apps.queue.store import BY_REQUEST, CANCELLED, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
 from gossip.errors import SpecError, cause
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.child_guard import NOT_FOUND, ChildGuard
 from gossip.process.batch_systems import without_lost_ones
-from gossip.process.processes import mark_of
+from gossip.process.processes import mark_of, wait_until
 
 POLL_EVERY_S = 1.0
 LEFT_S = 2.0  # for what it has left running to print its last output
-END_POLL_EVERY_S = 0.1  # for processes that still run
 
 _signals: list[int] = []  # received: a machine that shuts down sends SIGTERM to all, and then waits for a while
 
@@ -50,7 +39,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: _signals.append(number))
     with Store() as store:
         job = store.job(int(sys.argv[1]))
-        run, has_begun = new_folder(job), False
+        run, has_begun = new_folder(job, store.path.parent), False
         try:
             has_begun = store.begin(job.id, os.getpid(), mark_of(os.getpid()), str(run))
         finally:
@@ -74,25 +63,17 @@ def main() -> None:
                 time.sleep(POLL_EVERY_S)  # a full disk: told once there is room
 
 
-def new_folder(job: Job) -> Path:
-    """runs/NAME where the job was added or, where that is gone or cannot be written, beside the queue's file."""
-    for beside in (Path(job.origin), queue_file().parent):
+def new_folder(job: Job, fallback: Path) -> Path:
+    """Make runs/NAME, or else NAME-2, ... where the job was added; in `fallback` if that is gone or read-only."""
+    for runs in (Path(job.origin, "runs"), fallback / "runs"):
         with contextlib.suppress(OSError):
-            (beside / "runs").mkdir(exist_ok=True)
-            return _unused(beside / "runs" / job.name)
-    raise SpecError(f"{queue_file().parent}: no folder can be made there")
-
-
-def _unused(path: Path) -> Path:
-    """Make the folder NAME, or else NAME-2, NAME-3 ... Raises OSError."""
-    number, found = 1, path
-    while True:
-        try:
-            found.mkdir()
-            return found
-        except FileExistsError:
-            number += 1
-            found = path.with_name(f"{path.name}-{number}")
+            runs.mkdir(exist_ok=True)
+            for number in itertools.count(1):
+                run = runs / (job.name if number == 1 else f"{job.name}-{number}")
+                with contextlib.suppress(FileExistsError):
+                    run.mkdir()
+                    return run
+    raise SpecError(f"{fallback}: no folder can be made there")
 
 
 def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
@@ -108,7 +89,7 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     """Run the command to its end. Returns (state, exit status, reason). Raises OSError where it cannot be started."""
     place = place_of(job.place)
     folder = job.folder if place.has_our_folders and job.folder else None
-    with ChildGuard() as guard, Output(run, job.name) as output:
+    with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
         process = guard.start(place.words(job), keeps_output=True, cwd=folder, env=_environment(store, job))
         why = _follow(store, job, guard, process, output)
     status = process.returncode
@@ -144,8 +125,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
         guard.ask_to_end(process)
         ends_at = time.perf_counter() + LEFT_S
     # A shell ends at once, while the program that it has started still saves something.
-    while time.perf_counter() < ends_at and _is_group_alive(process.pid):
-        time.sleep(END_POLL_EVERY_S)
+    wait_until(lambda: not _is_group_alive(process.pid), ends_at - time.perf_counter())
     guard.end_rest(process)
     return why
 
