@@ -61,6 +61,7 @@ def report_past(run: RunFolder) -> Report:
     nodes = [_past_node(node, time.time() - last + history.last - node.heard_at) for node in history.nodes.values()]
     swarm = {
         "experiment": experiment.name,
+        "unit": "steps" if experiment.model.torch else "samples",
         "result": _latest(run.notes().get("result"), history),
         "progress": round(history.progress(samples, experiment.train.samples) or 0.0, 5),
         "last_event": last or None,
@@ -116,6 +117,7 @@ def _swarm(living: Iterable[Seen], experiment: Experiment, wanted: dict[str, str
         ends.append(limit_s - run_s)
     return {
         "experiment": experiment.name,
+        "unit": "steps" if experiment.model.torch else "samples",
         "spec": experiment.hash.hex(),
         "members": len(said),
         "training": sum(status.phase == Phase.TRAINING for status in said),
