@@ -133,23 +133,18 @@ def experiment(
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
         return with_current_data(source, _say)
-    has_labels = changes is not None and not isinstance(changes, Mapping)
-    if has_labels and isinstance(source, Mapping) and "data" not in source:  # columns by name
+    if changes is not None and not isinstance(changes, Mapping):  # they are labels, or the name of their column
+        if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
+            return experiment_for(Path(source), changes, nodes, None, backbone)
+        if isinstance(source, str | Path) or (isinstance(source, Mapping) and "data" in source):
+            raise SpecError('changes: expected values by key, such as {"train.samples": 100_000}')
         return experiment_for(source, changes, nodes, None, backbone)
-    if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
-        return experiment_for(Path(source), changes, nodes, None, backbone)
-    is_pair = isinstance(source, Sequence) and len(source) == 2
-    is_table = not (is_pair or isinstance(source, Mapping)) and has_named_columns(source)
-    if is_table and (changes is None or isinstance(changes, Mapping)):  # with its labels
-        return experiment_for(source, None, nodes, changes, backbone)
     if not isinstance(source, str | Path | Mapping):
-        if changes is not None and not isinstance(changes, Mapping):
-            return experiment_for(source, changes, nodes, None, backbone)
-        if not isinstance(source, Sequence) or len(source) != 2:
+        if isinstance(source, Sequence) and len(source) == 2:
+            return experiment_for(source[0], source[1], nodes, changes, backbone)
+        if not has_named_columns(source):  # a table holds its labels
             raise SpecError("images without labels; expected both, such as gossip.train(images, labels)")
-        return experiment_for(source[0], source[1], nodes, changes, backbone)
-    if changes is not None and not isinstance(changes, Mapping):
-        raise SpecError('changes: expected values by key, such as {"train.samples": 100_000}')
+        return experiment_for(source, None, nodes, changes, backbone)
     if not isinstance(source, Mapping) and not is_known(source) and is_own_data(Path(source)):
         return experiment_for(Path(source), None, nodes, changes, backbone)
     changes = {**(changes or {}), "model.backbone": backbone} if backbone else changes

@@ -8,7 +8,7 @@ goes on to the caller. Messages of unknown kinds end here too, and those to and 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 
 from gossip.errors import PeerError
 from gossip.net import wire
@@ -107,8 +107,9 @@ class Engine:
         self._checks = Checks()
         self._unknown: dict[bytes, tuple[int, int]] = {}  # by linked peer: a second, and its bytes of unknown kinds
         self._deadline: float | None = None  # the node's next deadline; None after an input, which may have moved it
-        on_trainer: Callable[[Any], None] = workers.submit
         self._execute: dict[type, Callable[[Any], None]] = {
+            **dict.fromkeys(get_args(ev.Effect), workers.submit),  # the trainer takes all that is not named below
+            **dict.fromkeys(get_args(chunks.ChunkEffect), (data or workers).submit),
             ev.Dial: lambda e: transport.dial(e.peer, e.address, e.connect_s),
             ev.Punch: lambda e: transport.punch(e.peer, e.address, e.dials),
             ev.TryAddress: lambda e: transport.try_address(e.peer, e.address),
@@ -121,24 +122,7 @@ class Engine:
             ev.MeasureTraffic: self._measure_traffic,
             ev.Emit: lambda e: observe(e.name, e.fields),
             ev.Finish: self._finish,
-            **dict.fromkeys(
-                (
-                    ev.StartTraining, ev.StopTraining, ev.SetProgress, ev.SetLearningRate, ev.SetRateScale,
-                    ev.SetPeriod, ev.SetBatch,
-                    ev.PickBlocks, ev.Respond, ev.Apply, ev.GiveUp, ev.Forget, ev.ReadFragment, ev.LoadFragment,
-                    ev.CompareDonors, ev.TakeFragments, ev.DropFragments, ev.Evaluate,
-                    ev.TakeSnapshot, ev.RetainClasses,
-                    ev.TakeShared, ev.ShowWork, ev.RevertToCommon,
-                ),
-                on_trainer,
-            ),
-            **dict.fromkeys(
-                (
-                    chunks.AssignChunks, chunks.ReadPiece, chunks.StorePiece, chunks.DownloadChunk, chunks.DeleteChunk,
-                ),
-                (data or workers).submit,
-            ),
-        }  # fmt: skip
+        }
 
     def start(self) -> None:
         self._deadline = None

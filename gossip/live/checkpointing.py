@@ -1,7 +1,6 @@
 """Checkpoints and backups of a live node: writes them, and restores the newest good checkpoint after a restart.
 
-Knows a trainer, a run folder and events; does not know sockets. `save` runs on the saver's thread while training
-goes on, everything else on the node's main thread.
+`save` runs on the saver's thread while training goes on, everything else on the node's main thread.
 """
 
 from __future__ import annotations
@@ -10,69 +9,55 @@ import contextlib
 import errno
 import queue
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from gossip.errors import SpecError
+from gossip.live.node_start import LiveNode
 from gossip.models.model import Model
-from gossip.net.ledger import Ledger
-from gossip.observe import Observer
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.run_state.commands import is_undone
-from gossip.runs import RunFolder
 from gossip.runs.backup import AskedAt, Backup
 from gossip.runs.checkpoint import OLDER_MAX, Checkpoint, Checkpoints, read_notes, saved_at
-from gossip.spec import Experiment
 from gossip.training.trainer import Trainer, TrainerState
 
 
 class Checkpointing:
     """One node's checkpoints and backups."""
 
-    def __init__(
-        self,
-        run: RunFolder,
-        experiment: Experiment,
-        trainer: Trainer,
-        model: Model,
-        shard: int,
-        *,
-        node: str,
-        observe: Observer,
-        wake: Callable[[], None],
-    ) -> None:
-        """node: a name for this node's backups, unique within the run. wake: makes the main loop call `say`."""
-        self._run = run.path
+    def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
+        """name: the node's. With the run's name and the node's key, it names the backups."""
+        run, experiment = live.folder, live.entry.experiment
+        self._live, self._observe, self._trainer, self._shard = live, live.observe, trainer, shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
         self._checkpoints.sweep()
         run.sweep()
         self._spec_hash = experiment.hash.hex()
-        self._trainer = trainer
-        self._shard = shard
-        self._observe = observe
-        self._wake = wake
         self._outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()  # one per backup: "", or why it failed
         self._has_reported_failure = False
         self._backup: Backup | None = None
         if target := experiment.node.backup:
-            name = f"{run.name}-{node}"
-            self._backup = Backup(target, run, experiment, model, name, on_done=self._on_backup)
+            folder_name = f"{run.name}-{name}-{live.transport.key.hex()[:8]}"
+            self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup)
 
-    def restore(self, ledger: Ledger, commands: Sequence[Command] = ()) -> Resumed:
+    def restore(self) -> Resumed:
         """Load the newest good checkpoint into the trainer and the ledger. Without any, the node begins at step 0.
 
-        commands: the owner's; a checkpoint that one of them has undone is refused. Where all are, the state has to come
-        from other members. Raises GossipError where there are checkpoints, and all of them are bad.
+        A checkpoint that one of the owner's commands has undone is refused. Where all are, the state has to come from
+        other members. Raises GossipError where there are checkpoints, and all of them are bad.
         """
         undone = []
 
         def accept(checkpoint: Checkpoint) -> None:
-            known = checkpoint.notes.get("node", {}).get("commands", {})
-            if is_undone(saved_at(checkpoint.path, checkpoint.notes), known, commands):
+            notes = checkpoint.notes
+            known = notes.get("node", {}).get("commands", {})
+            if is_undone(saved_at(checkpoint.path, notes), known, self._live.entry.keys.commands):
                 undone.append(checkpoint.path)
                 raise SpecError("made after the point to which the owner has taken the swarm back")
-            self._accept(checkpoint)
+            if (notes.get("spec"), notes.get("shard")) != (self._spec_hash, self._shard):
+                raise SpecError("of another experiment, or another shard")
+            self._trainer.restore(TrainerState(checkpoint.arrays, notes.get("trainer", {})))
 
         try:
             checkpoint, wrong = self._checkpoints.load(accept)
@@ -88,7 +73,7 @@ class Checkpointing:
             return Resumed()
         self._checkpoints.set_aside(newer_than=checkpoint.step)
         notes, trainer = checkpoint.notes["node"], self._trainer
-        ledger.restore(notes["ledger"])
+        self._live.ledger.restore(notes["ledger"])
         fields = {"step": trainer.steps, "samples": trainer.samples, "file": checkpoint.path.name}
         self._observe("restored", fields)
         return Resumed(steps=trainer.steps, samples=trainer.samples, notes=notes)
@@ -138,7 +123,7 @@ class Checkpointing:
             why = self._backup.last(paths[0], asked_at)
             self.say()
             if why:
-                self._observe("backup_given_up", {"why": why, "run": str(self._run)})
+                self._observe("backup_given_up", {"why": why, "run": str(self._live.folder.path)})
 
     def say(self) -> None:
         """Report finished backups as events: each success, and of failures in a row only the first."""
@@ -150,14 +135,7 @@ class Checkpointing:
                 self._observe("backup_failed", {"why": why})
             self._has_reported_failure = bool(why)
 
-    def _accept(self, checkpoint: Checkpoint) -> None:
-        """Restore the trainer from a checkpoint. Raises GossipError where it is not of this node's run."""
-        notes = checkpoint.notes
-        if (notes.get("spec"), notes.get("shard")) != (self._spec_hash, self._shard):
-            raise SpecError("of another experiment, or another shard")
-        self._trainer.restore(TrainerState(checkpoint.arrays, notes.get("trainer", {})))
-
     def _on_backup(self, why: str) -> None:
         """Called on the backup's thread."""
         self._outcomes.put(why)
-        self._wake()
+        self._live.transport.wake()  # the main loop then calls `say`

@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -54,7 +54,7 @@ def find_swarm(given: str) -> FoundSwarm:
 
 def swarm_of_run(run: RunFolder) -> FoundSwarm:
     """A permit and the known members, from the swarm.json of a run or of its nodes. Raises SpecError."""
-    files = list(swarm_files(run.path))
+    files = swarm_files(run)
     if not files:
         return FoundSwarm(None, (), run)
     # This machine's own nodes first: they are the likeliest to be reached.
@@ -76,7 +76,7 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
 
 def ticket_of(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
     """A new ticket, made with the swarm's latest key that the run's folder knows. endpoints: the members to name."""
-    latest = latest_of(swarm_files(run.path))
+    latest = latest_of(swarm_files(run))
     return mint(latest.swarm_key_bytes, endpoints[:SEEDS_MAX], valid_s, now=now, swarm=bytes.fromhex(latest.swarm_id))
 
 
@@ -120,12 +120,9 @@ def _began(folder: Path) -> float:
         return 0.0
 
 
-def swarm_files(folder: Path) -> Iterator[SwarmFile]:
-    """The folder's own swarm.json, and those of the nodes that a launcher started in it. Raises SpecError."""
-    for place in (folder, *sorted((folder / "nodes").glob("*/"))):
-        found = read_swarm_file(place)
-        if found is not None:
-            yield found
+def swarm_files(run: RunFolder) -> list[SwarmFile]:
+    """The run's own swarm.json, and those of the nodes that a launcher started in it. Raises SpecError."""
+    return [found for folder in run.with_nodes() if (found := read_swarm_file(folder)) is not None]
 
 
 def _at(address: str) -> FoundSwarm:
@@ -134,7 +131,7 @@ def _at(address: str) -> FoundSwarm:
     for folder in _newest_first():
         try:
             found = swarm_of_run(RunFolder(folder))
-            own = [file.address for file in swarm_files(folder)] if host in _HERE else []
+            own = [file.address for file in swarm_files(RunFolder(folder))] if host in _HERE else []
         except GossipError:
             continue  # a damaged run must not end the search
         there = [endpoint for endpoint in found.endpoints if address in endpoint[0].lower().split(",")]

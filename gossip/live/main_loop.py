@@ -20,9 +20,8 @@ from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
 from gossip.live.behind_router import Outages
 from gossip.live.chunk_workers import ChunkWorkers
-from gossip.live.node_start import Entry, LiveNode
+from gossip.live.node_start import LiveNode
 from gossip.live.workers import LiveWorkers
-from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
@@ -52,8 +51,8 @@ class MainLoop:
 
         own: fields of NodeSettings that only the caller knows.
         """
-        entry, transport, ledger, addresses = live.entry, live.transport, live.ledger, live.addresses
-        self._transport, self._ledger, self._addresses, self._trainer = transport, ledger, addresses, trainer
+        entry, transport = live.entry, live.transport
+        self._live, self._transport, self._trainer = live, transport, trainer
         self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
@@ -91,13 +90,13 @@ class MainLoop:
             data=self._chunk_workers,
             shut_out=transport.ban,
             on_useless=transport.on_useless,
-            ledger=ledger,
+            ledger=live.ledger,
             observe=observe,
             verify=verifier(experiment.owner, entry.swarm),
             sign=signer.sign,
         )
         transport.use_keys(self.engine.node.keys)
-        self._thanks = Keeper(addresses.folder, signer, time.perf_counter())
+        self._thanks = Keeper(live.folder.path, signer, time.perf_counter())
 
     def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
         """Take part until the node has left the swarm.
@@ -117,7 +116,7 @@ class MainLoop:
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for job_if_due in (self._addresses.job_if_due, self._thanks.job_if_due):
+            for job_if_due in (self._live.addresses.job_if_due, self._thanks.job_if_due):
                 if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.on_saver(job)
             self._outages.report(self._transport.meeting_outages())
@@ -135,7 +134,7 @@ class MainLoop:
         return node_result(
             name,
             self.engine.node,
-            self._ledger,
+            self._live.ledger,
             outcome=outcome,
             why=self.engine.finished,
             steps=self._trainer.steps,
@@ -155,12 +154,6 @@ class MainLoop:
         """Pass a worker's answer to the main loop. Called on the workers' threads."""
         self._inbox.put(event)
         self._transport.wake()
-
-
-def ticket_of(entry: Entry, transport: ZmqTransport) -> str:
-    """A ticket to this swarm, as any member can make one. Names this node and the members it joined through."""
-    own = [(transport.address, transport.key)] if transport.address else []
-    return entry.ticket([*own, *entry.seeds]).text()
 
 
 class _MonotonicClock:

@@ -7,6 +7,7 @@ import itertools
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from gossip.data.recipes import RecipeFile
 from gossip.errors import NetworkError
@@ -64,25 +65,20 @@ class MemberFiles:
                 if chosen is None:
                     continue
                 number, file = chosen
-                content = self._download(peer, number, file.bytes)
-                if content is not None and hashlib.sha256(content).hexdigest() == file.sha256:
+                content = self._fetcher.download(peer, file.bytes, partial(self._request, number), TIMEOUTS)
+                if len(content) < file.bytes:  # the member has left, or sent nothing for too long
+                    continue
+                if hashlib.sha256(content).hexdigest() == file.sha256:
                     return number, content
-                if content is not None:
-                    self._distrusted.add(peer)
+                self._distrusted.add(peer)
             self._fetcher.poll(TIMEOUTS.retry_s)
         raise NetworkError(
             "no member could send this node the data set's first files; is a member that has the data running?"
         )
 
-    def _download(self, peer: bytes, chunk: int, size: int) -> bytes | None:
-        """A whole file; None if the member leaves, or sends nothing for too long."""
-
-        def request_at(offset: int) -> tuple[int, PieceRequest]:
-            number = next(self._request_numbers)
-            return number, PieceRequest(number, chunk, offset)
-
-        content = self._fetcher.download(peer, size, request_at, TIMEOUTS)
-        return content if len(content) == size else None
+    def _request(self, chunk: int, offset: int) -> tuple[int, PieceRequest]:
+        number = next(self._request_numbers)
+        return number, PieceRequest(number, chunk, offset)
 
     def _on_other(self, event: WireEvent) -> None:
         self._kept.append(event)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from secrets import token_bytes
@@ -19,7 +19,7 @@ from gossip.data.sources.account import account_in
 from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
-from gossip.live.main_loop import MainLoop, ticket_of
+from gossip.live.main_loop import MainLoop
 from gossip.live.node_data import ChunkedData, GivenData, OwnData, PrivateData, WholeData, open_data
 from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
@@ -185,36 +185,23 @@ def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) 
     )
 
 
+@dataclass
 class _TrainingNode:
     """A node that has joined or founded its swarm, and trains the swarm's experiment with our own trainer."""
 
-    def __init__(
-        self,
-        live: LiveNode,
-        options: NodeOptions,
-        data: WholeData | ChunkedData,
-        console: Console,
-        stop: StopButton,
-        cores: Cores,
-    ) -> None:
-        self.live, self.options, self.data, self.console = live, options, data, console
-        self.entry, self.transport, self.ledger, self.folder = live.entry, live.transport, live.ledger, live.folder
-        self.observe, self.stop, self.cores = live.observe, stop, cores
+    live: LiveNode
+    options: NodeOptions
+    data: WholeData | ChunkedData
+    console: Console
+    stop: StopButton
+    cores: Cores
 
     def run(self, shard: int) -> None:
         """Prepare, train on this shard, and return once the node has left the swarm."""
+        entry, transport = self.live.entry, self.live.transport
         self.model, self.trainer = self._prepare(shard)
-        self.checkpointing = Checkpointing(
-            self.folder,
-            self.entry.experiment,
-            self.trainer,
-            self.model,
-            shard,
-            node=f"{self.options.name}-{self.transport.key.hex()[:8]}",
-            observe=self.observe,
-            wake=self.transport.wake,
-        )
-        resumed = self.checkpointing.restore(self.ledger, self.entry.keys.commands) if self.entry.was_here else None
+        self.checkpointing = Checkpointing(self.live, self.options.name, self.trainer, self.model, shard)
+        resumed = self.checkpointing.restore() if entry.was_here else None
         self.loop = MainLoop(
             self.live,
             self.trainer,
@@ -227,12 +214,13 @@ class _TrainingNode:
             waits_for_others=self.options.waits_for_others,
             resumed=resumed,
         )
-        self.stop.arm(self.transport.wake)
+        self.stop.arm(transport.wake)
         if self.options.follow:
-            self.transport.watch(standard_input().fileno(), self._on_standard_input)
+            transport.watch(standard_input().fileno(), self._on_standard_input)
+        own = [(transport.address, transport.key)] if transport.address else []
         # Only now: a node that joins with this ticket must get an answer.
-        self.console.on_ticket(ticket_of(self.entry, self.transport))
-        if not self.entry.seeds and not self.options.open_port and (note := ticket_note([self.transport.address])):
+        self.console.on_ticket(entry.ticket([*own, *entry.seeds]).text())
+        if not entry.seeds and not self.options.open_port and (note := ticket_note([transport.address])):
             _notify(self.options, self.console, note)
         try:
             self.loop.run(self._each_round)
@@ -242,17 +230,17 @@ class _TrainingNode:
 
     def _prepare(self, shard: int) -> tuple[Model, Trainer]:
         """Compile the kernels, and build the model and its trainer."""
-        experiment, dataset = self.entry.experiment, self.data.dataset
+        experiment, dataset = self.live.entry.experiment, self.data.dataset
         warm_up(self.console.on_warm_up)
         model = model_of(experiment, self.cores.most())
-        order_seed = int.from_bytes(self.transport.key[:4], "big")
+        order_seed = int.from_bytes(self.live.transport.key[:4], "big")
         samples = self.data.samples(shard, order_seed)
         trainer = Trainer(
             experiment.train, experiment.seed, model, dataset, samples, order_seed=order_seed, shard_number=shard
         )
         if experiment.model.init_sha256 or experiment.model.freeze:
-            self.observe("started_from", initial_model.story(experiment.model, experiment.recipe, model))
-        self.observe(
+            self.live.observe("started_from", initial_model.story(experiment.model, experiment.recipe, model))
+        self.live.observe(
             "prepared",
             {"parameters": model.dim, "train_samples": len(samples)}
             | ({"are_divided": True} if self.data.chunks.sizes and self.data.chunks.are_divided else {}),
@@ -265,12 +253,12 @@ class _TrainingNode:
         if name == "status" and (counts := self.loop.engine.node.scores.by_class()):
             self.trainer.batches.on_swarm_classes({label: samples for label, (_, samples) in counts.items()})
         if name == "classes_absent":
-            classes = self.entry.experiment.recipe.classes
+            classes = self.live.entry.experiment.recipe.classes
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.perf_counter())
-            fields = fields | _line_bytes(self.ledger) | {"queue_s": round(queue_s, 3)}
-        self.observe(name, fields)
+            fields = fields | _line_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
+        self.live.observe(name, fields)
 
     def _each_round(self) -> None:
         """What the main loop does in each round for our own trainer."""
@@ -282,7 +270,7 @@ class _TrainingNode:
 
     def _report_findings(self) -> None:
         while not self.trainer.health.findings.empty():
-            self.observe("finding", self.trainer.health.findings.get().told())
+            self.live.observe("finding", self.trainer.health.findings.get().told())
 
     def _on_standard_input(self) -> None:
         """Whatever a launcher writes means that all of its nodes are ready to train."""
@@ -308,7 +296,7 @@ class _TrainingNode:
         result = self.loop.result(self.options.name, self._outcome(), accuracy, looked_at)
         if last and has_learnt:
             result |= self._class_report(last.predictions)
-        if (recipe := self.entry.experiment.recipe).is_own:
+        if (recipe := self.live.entry.experiment.recipe).is_own:
             own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
         is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
@@ -324,16 +312,16 @@ class _TrainingNode:
                 self._judge_length(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
-        self.observe("finished", result | _line_bytes(self.ledger))
+        self.live.observe("finished", result | _line_bytes(self.live.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
-        return result | {"run": str(self.folder.path)}
+        return result | {"run": str(self.live.folder.path)}
 
     def _head_from_sums(self) -> NDArray[np.float32] | None:
         core = self.loop.engine.node
         members, banned = core.membership.members, core.membership.banned
         others = [member.key for member in members.values() if member.status.step and member.key not in banned]
         parcels = core.shared.class_sums(others)
-        x = head_from_sums(self.model, self.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
+        x = head_from_sums(self.model, self.live.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
         if x is not None and len(parcels) <= len(others):
             self.console.say(
                 f"the trained model contradicts the class sums of {len(parcels)} private members, so the saved one is "
@@ -344,10 +332,8 @@ class _TrainingNode:
     def _on_real_samples(self, x: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
         """The result's accuracies, measured after all links are closed. is_trained: other members have tested x too."""
         real = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
-        found, classes = (
-            self.model.evaluate(x, real.test_images, real.test_labels),
-            self.entry.experiment.recipe.classes,
-        )
+        found = self.model.evaluate(x, real.test_images, real.test_labels)
+        classes = self.live.entry.experiment.recipe.classes
         by_name = counts_of(real.test_labels, found.predictions, classes)
         counts = {label: by_name[name] for label, name in enumerate(classes) if by_name[name][1]}
         own = over_everybodys(counts, classes, found.accuracy)
@@ -356,7 +342,7 @@ class _TrainingNode:
 
     def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
         """predictions: uint16[n], for the first n held-out samples."""
-        recipe, labels = self.entry.experiment.recipe, self.data.dataset.test_labels[: len(predictions)]
+        recipe, labels = self.live.entry.experiment.recipe, self.data.dataset.test_labels[: len(predictions)]
         counts = counts_of(labels, predictions, recipe.classes)
         are_all = not recipe.is_own and len(labels) >= recipe.test_samples  # else other samples may have other classes
         return class_report({name: count for name, count in counts.items() if are_all or count[1]})
@@ -365,7 +351,7 @@ class _TrainingNode:
         """Say so if the run was too short. The others' steps count too: a latecomer has their model."""
         members = self.loop.engine.node.membership.members.values()
         steps = max([self.trainer.steps, *(member.status.step for member in members)])
-        target = self.entry.experiment.train.target_accuracy
+        target = self.live.entry.experiment.train.target_accuracy
         self.trainer.health.on_end(steps, result["accuracy"], result["looked_at"], target)
         self._report_findings()
 
@@ -373,8 +359,8 @@ class _TrainingNode:
         """Save the model and the result in the run's folder. Returns the result, failed if they cannot be written."""
         try:
             if x is not None:
-                self.folder.save_model(self.model, x, self.entry.experiment)
-            self.folder.note(result=result)
+                self.live.folder.save_model(self.model, x, self.live.entry.experiment)
+            self.live.folder.note(result=result)
         except SpecError as error:
             return result | {"outcome": "failed", "why": str(error)}
         return result

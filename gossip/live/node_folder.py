@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from gossip.platforms import shell
 from gossip.privacy.gaussian import Budget
 from gossip.protocol.node import Node
 from gossip.runs import RunFolder, RunLock
+from gossip.runs.checkpoint import step_of
 from gossip.runs.pidfile import running_pid
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import Experiment
@@ -125,8 +127,7 @@ class Past:
     def story(self) -> str:
         """One line for a person: what is resumed, and at which step."""
         paths = self.run.checkpoints.paths()
-        step = paths[0].stem.removeprefix("checkpoint-") if paths else "0"
-        return f"resuming {self.run.path} at step {int(step):,}; --fresh starts a new one"
+        return f"resuming {self.run.path} at step {step_of(paths[0]) if paths else 0:,}; --fresh starts a new one"
 
 
 @dataclass(slots=True)
@@ -146,7 +147,7 @@ class Home:
 
     def leave(self) -> None:
         """Unlock the folder. One made for a run that could not begin is removed."""
-        is_unused = self.made is not None and [file.name for file in self.made.iterdir()] == [RunLock.NAME]
+        is_unused = self.made is not None and [file.name for file in self.made.glob("*")] == [RunLock.NAME]
         if self.made and is_unused:
             (self.made / RunLock.NAME).unlink()
         if self.lock is not None:
@@ -168,37 +169,33 @@ def find_home(
     under: where to look for a run, unless the options name its folder. secret: of the node's swarm. It has one run:
     where that is finished here, none is begun.
     """
-    run_dir = options.run_dir
-    if run_dir is not None:
-        if experiment is None and ticket is None and not run_dir.exists() and (under / run_dir / "run.json").exists():
+    read_past = partial(_read_past, options=options, experiment=experiment, ticket=ticket, secret=secret)
+    must_resume = experiment is None and ticket is None
+    if (run_dir := options.run_dir) is not None:
+        if must_resume and not run_dir.exists() and (under / run_dir / "run.json").exists():
             run_dir = under / run_dir
-        return _home_at(run_dir, options, experiment, ticket, secret)
-    if experiment is None and ticket is None:
+        return _home_at(run_dir, read_past, must_resume=must_resume, fresh=options.fresh)
+    if must_resume:
         raise SpecError(
             "expected an experiment file, --join TICKET to take the swarm's, or --run-dir of a run to go on with"
         )
     if secret is not None and not options.fresh:
         _refuse_if_finished(secret, under)
     running, passed_over = None, ""
-    for folder in [] if options.fresh else _runs_newest_first(under):
-        with contextlib.suppress(GossipError, OSError):  # another run, damaged, or in use: not ours
-            # Read without the lock first: held even for a moment, it would stop another process that needs this folder.
+    for run in [] if options.fresh else _runs_newest_first(under):
+        with contextlib.suppress(GossipError, OSError), contextlib.ExitStack() as on_failure:  # a damaged run
             try:
-                _read_past(RunFolder(folder), options, experiment, ticket, secret)
+                read_past(run)  # before the lock: held even for a moment, it would stop a process that needs the folder
+                lock = RunLock.take(run.path)
             except GossipError as error:
-                passed_over = passed_over or _passed_over(RunFolder(folder), experiment, ticket, options.brought, error)
-                raise
-            try:
-                lock = RunLock.take(folder)
+                passed_over = passed_over or _passed_over(run, experiment, ticket, options.brought, error)
             except BlockingIOError:
-                running = running or folder
-                continue
-            try:
-                past = _read_past(RunFolder(folder), options, experiment, ticket, secret)
-            except GossipError:
-                lock.release()
-                raise
-            return Home(lock, past)
+                running = running or run.path
+            else:
+                on_failure.callback(lock.release)
+                home = Home(lock, read_past(run))
+                on_failure.pop_all()
+                return home
     return Home(running=running, passed_over=passed_over)
 
 
@@ -254,16 +251,12 @@ class Addresses:
 
     def __init__(self, run: RunFolder, content: SwarmFile) -> None:
         """Write `content` at once: a peer may only see an incarnation number that is on the disk. Raises SpecError."""
-        self._run = run
+        self._folder = run.path
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0
         self._members = 0  # how many there were at the last update
         with writing_to(run.path, "make room or choose another folder"):
             write_swarm_file(run.path, content)
-
-    @property
-    def folder(self) -> Path:
-        return self._run.path
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """A job that writes swarm.json, where that is due and its content has changed. Any thread may run it."""
@@ -280,12 +273,11 @@ class Addresses:
 
     def write_now(self, node: Node) -> None:
         """Write swarm.json now, since the node has left: it may come back."""
-        self._content = self._content_of(node)
-        self._write(self._content)
+        self._write(self._content_of(node))
 
     def _write(self, content: SwarmFile) -> None:
         with contextlib.suppress(OSError):  # an older list will do; a full disk is reported by the next checkpoint
-            write_swarm_file(self._run.path, content)
+            write_swarm_file(self._folder, content)
 
     def _content_of(self, node: Node) -> SwarmFile:
         """What swarm.json should hold now.
@@ -317,31 +309,25 @@ class Addresses:
 # -- Reading a folder -----------------------------------------------------------------------------------
 
 
-def _home_at(
-    path: Path,
-    options: NodeOptions,
-    experiment: Experiment | None,
-    ticket: Ticket | None,
-    secret: SharedSecret | None,
-) -> Home:
+def _home_at(path: Path, read_past: Callable[[RunFolder], Past], *, must_resume: bool, fresh: bool) -> Home:
     made = None if path.exists() else path
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
-    run, lock = RunFolder(path), _locked(path)
+    run, home = RunFolder(path), Home(_locked(path), made=made)
     try:
         run.clear_if_half_made()
-        if not (path / "run.json").exists():
-            if experiment is None and ticket is None:
-                raise SpecError(f"{path}: no run there to go on with; expected an experiment file or --join TICKET")
-            return Home(lock, made=made)
-        if options.fresh:
-            raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
-        return Home(lock, _read_past(run, options, experiment, ticket, secret))
+        if (path / "run.json").exists():
+            if fresh:
+                raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
+            home.past = read_past(run)
+        elif must_resume:
+            raise SpecError(f"{path}: no run there to go on with; expected an experiment file or --join TICKET")
     except GossipError:
-        lock.release()
+        home.leave()
         raise
+    return home
 
 
 def _locked(path: Path) -> RunLock:
@@ -353,9 +339,9 @@ def _locked(path: Path) -> RunLock:
         raise SpecError(f"{path}: cannot be written ({cause(error)}); choose another folder") from error
 
 
-def _runs_newest_first(under: Path) -> Iterator[Path]:
-    found = [file.parent for file in under.glob("*/swarm.json")]
-    yield from sorted(found, key=lambda folder: (folder / "swarm.json").stat().st_mtime, reverse=True)
+def _runs_newest_first(under: Path) -> list[RunFolder]:
+    files = sorted(under.glob("*/swarm.json"), key=lambda file: file.stat().st_mtime, reverse=True)
+    return [RunFolder(file.parent) for file in files]
 
 
 def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
@@ -363,17 +349,17 @@ def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
 
     A container is often started again when its node is done. It must not begin the same run again.
     """
-    for folder in _runs_newest_first(under):
-        with contextlib.suppress(SpecError):  # a damaged run
-            swarm = read_swarm_file(folder)
-            if swarm is None or swarm.swarm_id != secret.swarm_id.hex() or not RunFolder(folder).is_finished:
-                continue
-            break
-    else:
-        return
-    raise RunIsFinishedError(
-        f"{folder}: the run of this secret is finished (gossip eval shows it); for a new run take a new secret"
-    )
+    for run in _runs_newest_first(under):
+        try:
+            swarm = read_swarm_file(run.path)
+            is_done = swarm is not None and swarm.swarm_id == secret.swarm_id.hex() and run.is_finished
+        except SpecError:  # a damaged run
+            continue
+        if is_done:
+            raise RunIsFinishedError(
+                f"{run.path}: the run of this secret is finished (gossip eval shows it); for a new run take a new "
+                "secret"
+            )
 
 
 def _read_past(

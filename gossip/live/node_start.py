@@ -70,10 +70,6 @@ class Entry:
         """A ticket to this swarm, as any member can make one. key: the swarm's latest, where it has changed since."""
         return mint(key or self.swarm_key, seeds[:SEEDS_MAX], valid_for_s, now=time.time(), swarm=self.swarm_id)
 
-    def on(self, machine: NodeSpec) -> Entry:
-        """The same with this machine's settings: a swarm sends none with its experiment."""
-        return replace(self, experiment=msgspec.structs.replace(self.experiment, node=machine))
-
 
 def open_transport(
     keys: KeyPair,
@@ -86,7 +82,6 @@ def open_transport(
 
     advertise: as for ZmqTransport. names: of the rule and the codec, unless it only fetches. Raises NetworkError.
     """
-    name = chosen_name(options.name)
     rule, codec = names
     return ZmqTransport(
         keys,
@@ -94,7 +89,7 @@ def open_transport(
         advertise=advertise,
         kind_of=wire.kind_of_frames,
         detour=options.detour,
-        name=name,
+        name=chosen_name(options.name),
         rule=rule,
         codec=codec,
     )
@@ -171,7 +166,8 @@ class LiveNode:
             self.addresses = Addresses(past.run, past.swarm_now(ticket))  # on the disk before any peer hears from us
             entry = enter_again(self.transport, past, ticket, within_s, has_state)
         self._as_given = entry.experiment  # for the run's spec.toml, which must not record this start's options
-        self.entry = entry.on(self._machine)
+        # A swarm sends no [node] section with its experiment.
+        self.entry = replace(entry, experiment=msgspec.structs.replace(entry.experiment, node=self._machine))
 
     def open_folder(self, on_created: Callable[[RunFolder], object] = lambda run: None) -> None:
         """Use the folder of the earlier start, or create one with all that a restart needs. Raises GossipError.
@@ -184,7 +180,14 @@ class LiveNode:
         brought = self._options.own.path if self._options.own else self._options.brought
         self.folder = RunFolder.create(self._as_given, self._options.run_dir, name=brought and name_of(Path(brought)))
         on_created(self.folder)
-        self.addresses = move_in(self.folder, self.entry, self._keys, self._options)
+        entry = self.entry
+        if entry.owner_key is not None:
+            entry.owner_key.save(self.folder.owner_key)
+        if self._options.key_file is None:
+            keep_keys(self.folder, self._keys)
+        seeds = tuple(Endpoint(address, key.hex()) for address, key in entry.seeds)
+        swarm = first_swarm_file(entry.experiment, entry.swarm_key, self._keys, seeds, entry.swarm_id)
+        self.addresses = Addresses(self.folder, swarm)
 
     def open_log(self, name: str, console: Console, **facts: Any) -> None:
         """Open events.jsonl and write the event `started`, with these facts beside the node's key and address."""
@@ -235,7 +238,6 @@ def enter(
     owner_key = None
     if not experiment.owner:
         owner_key = secret.owner_key() if secret else OwnerKey.new()
-    if owner_key is not None:
         experiment = experiment.owned_by(owner_key.public)
     transport.become_member(swarm_key, experiment.canonical())
     # With a secret this may be a first node that has lost its disk. Like after a restart, it then takes the state of
@@ -288,16 +290,6 @@ def enter_again(
         keys=keys,
         was_here=was_here,
     )
-
-
-def move_in(run: RunFolder, entry: Entry, keys: KeyPair, options: NodeOptions) -> Addresses:
-    """Write what a restart needs into the run folder: the node's key and swarm.json; and a founder's owner key."""
-    if entry.owner_key is not None:
-        entry.owner_key.save(run.owner_key)
-    if options.key_file is None:
-        keep_keys(run, keys)
-    seeds = tuple(Endpoint(address, key.hex()) for address, key in entry.seeds)
-    return Addresses(run, first_swarm_file(entry.experiment, entry.swarm_key, keys, seeds, entry.swarm_id))
 
 
 def as_before(options: NodeOptions, past: Past) -> NodeOptions:

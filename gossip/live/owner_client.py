@@ -125,7 +125,7 @@ def _keep_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:
 
     The owner's own node may have stopped. Without the key, its folder could not be used to contact the swarm any more.
     """
-    for folder in (run.path, *sorted((run.path / "nodes").glob("*/"))):
+    for folder in run.with_nodes():
         with contextlib.suppress(SpecError, OSError):  # damaged, or a node runs there
             found = read_swarm_file(folder)
             if found is None or found.key == ban.value:
@@ -214,7 +214,7 @@ def point_to_go_back_to(run: RunFolder | None, given: str, now: float) -> tuple[
             "programs again from earlier ones"
         )
     to, times = int(time_of(given, now)), []
-    for folder in (run.path, *sorted((run.path / "nodes").glob("*/"))):
+    for folder in run.with_nodes():
         for path in RunFolder(folder).checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # damaged, or thinned out just now
                 times.append(saved_at(path, read_notes(path)))

@@ -38,20 +38,14 @@ def wait_to_be_stopped() -> NoReturn:
     sys.exit(0)
 
 
-class StopButton:
+class StopButton(contextlib.ExitStack):
     """Handles SIGINT and SIGTERM. Before `arm` they end the process at once, as there is nothing to save yet."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.reason: str | None = None
         self.pressed_at: float | None = None  # seconds, monotonic
         self._wake: Callable[[], None] | None = None
-        self._handlers = contextlib.ExitStack()
-
-    def __enter__(self) -> StopButton:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._handlers.close()
 
     def arm(self, wake: Callable[[], None]) -> None:
         """From now on the first signal requests an orderly shutdown, and a second one ends the process at once.
@@ -60,9 +54,8 @@ class StopButton:
         end of its run.
         """
         self._wake = wake
-        if threading.current_thread() is not threading.main_thread():
-            return
-        self._handlers.enter_context(on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM, *hangup_signals()))
+        if threading.current_thread() is threading.main_thread():
+            self.enter_context(on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM, *hangup_signals()))
 
     def press(self, reason: str) -> None:
         """Request an orderly shutdown. Raises NetworkError before `arm`, when there is nothing to shut down."""

@@ -68,11 +68,8 @@ class LiveWorkers:
         self._is_stepping = False
         self._step_s_min, self._step_at = step_s_min, 0.0
         self._threads = [
-            threading.Thread(target=self._guard, args=(self._run_trainer,), name="trainer", daemon=True),
-            *(
-                threading.Thread(target=self._guard, args=(partial(self._run, where),), name=where.value, daemon=True)
-                for where in (Where.CODEC, Where.SAVER)
-            ),
+            threading.Thread(target=self._run, args=(where,), name=where.value, daemon=True)
+            for where in (Where.TRAINER, Where.CODEC, Where.SAVER)
         ]
         for thread in self._threads:
             thread.start()
@@ -111,6 +108,18 @@ class LiveWorkers:
         self.is_still_saving = saver.is_alive()
         return not any(thread.is_alive() for thread in others)
 
+    def _run(self, where: Where) -> None:
+        """The body of each of the three threads."""
+        try:
+            if where is Where.TRAINER:
+                self._run_trainer()
+            else:
+                while (job := self._mailboxes[where].get()) is not None:
+                    job()
+        except BaseException as error:  # the main loop raises it: on this thread nobody would see it
+            self.failure = error
+            self._answer(ev.Tick())
+
     # -- Chains --------------------------------------------------------------------------------------
 
     def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
@@ -148,13 +157,10 @@ class LiveWorkers:
 
     def _post_exchange(self, where: Where, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
-        if where is not Where.TRAINER:
-            self._post(where, job)
-            return
-
-        once = _Once(job)
-        self._exchange_jobs.append(once)
-        self._post(where, once)
+        if where is Where.TRAINER:
+            job = _Once(job)
+            self._exchange_jobs.append(job)
+        self._post(where, job)
 
     def _serve_exchanges(self) -> None:
         """Do the waiting jobs of exchanges. The trainer calls this within a long step, on its own thread."""
@@ -221,20 +227,6 @@ class LiveWorkers:
     def _stop(self) -> None:
         self._is_stepping = False
         self._answer(self._trainer.pause())  # the steps since the last report count too
-
-    # -- The other threads ---------------------------------------------------------------------------
-
-    def _run(self, where: Where) -> None:
-        mailbox = self._mailboxes[where]
-        while (job := mailbox.get()) is not None:
-            job()
-
-    def _guard(self, run: Callable[[], None]) -> None:
-        try:
-            run()
-        except BaseException as error:  # the main loop raises it: on this thread nobody would see it
-            self.failure = error
-            self._answer(ev.Tick())
 
 
 def _timed(stage: Stage) -> Stage:

@@ -10,6 +10,7 @@ checkpoint waits for it. It holds no secrets: no key, no swarm.json, nothing of 
 
 from __future__ import annotations
 
+import math
 import queue
 import subprocess
 import threading
@@ -60,19 +61,19 @@ class Backup:
         self._model = model
         self._folder_name = folder_name
         self._on_done = on_done
-        self._last_at: float | None = None
+        self._due_at = -math.inf
         self._mailbox: queue.SimpleQueue[Path | None] = queue.SimpleQueue()
         self._is_busy = threading.Event()
-        self._command = _Command()
+        self._is_given_up = False  # no further command is started
+        self._guard: ChildGuard | None = None  # closing it kills the running command
         self._thread = threading.Thread(target=self._work, name="backup", daemon=True)
         self._thread.start()
 
     def on_checkpoint(self, path: Path, now: float) -> None:
         """A checkpoint was written: back it up if a backup is due. now: seconds, monotonic."""
-        if self._is_busy.is_set() or (self._last_at is not None and now < self._last_at + EVERY_S):
-            return
-        self._last_at = now
-        self._post(path)
+        if now >= self._due_at and not self._is_busy.is_set():
+            self._due_at = now + EVERY_S
+            self._post(path)
 
     def last(self, path: Path, asked_at: AskedAt = lambda: None) -> str:
         """Make the last backup, when the node ends, and wait for it. Returns "", or why the backup was given up.
@@ -87,7 +88,9 @@ class Backup:
             until = began + COMMAND_TIMEOUT_S if asked is None else max(asked + HURRY_S, began + HURRY_LEAST_S)
             left_s = until - time.perf_counter()
             if left_s <= 0:
-                self._command.give_up()
+                self._is_given_up = True
+                if self._guard is not None:
+                    self._guard.close()
                 self._thread.join(GIVING_UP_S)
                 return f"it was not done within {time.perf_counter() - (began if asked is None else asked):.0f} s"
             self._thread.join(min(left_s, POLL_EVERY_S))
@@ -102,7 +105,7 @@ class Backup:
             try:
                 self._make(read_checkpoint(path))
             except (GossipError, OSError, ValueError) as error:
-                if not self._command.is_given_up:  # `last` has reported that
+                if not self._is_given_up:  # `last` has reported that
                     self._on_done(str(error))
             else:
                 self._on_done("")
@@ -113,7 +116,7 @@ class Backup:
         if "{file}" in self._target:
             copy = RunFolder(self._run.path / FOLDER)  # not the run's own model file, which may be newer
             copy.save_model(self._model, x, self._experiment)
-            self._command.run(self._target, copy.model)
+            self._run_command(copy.model)
             return
         copy = RunFolder(Path(self._target).expanduser() / self._folder_name)
         copy.path.mkdir(parents=True, exist_ok=True)
@@ -127,22 +130,14 @@ class Backup:
             if old.name != checkpoint.path.name:
                 old.unlink()
 
-
-class _Command:
-    """Runs the user's backup command. However this process ends, the command and its child processes end with it."""
-
-    def __init__(self) -> None:
-        self.is_given_up = False
-        self._guard: ChildGuard | None = None
-
-    def run(self, command: str, file: Path) -> None:
+    def _run_command(self, file: Path) -> None:
         """Run the command without a shell, {file} replaced by `file`. Raises SpecError with its last error line."""
-        words = [word.replace("{file}", str(file)) for word in shell.split(command)]
-        with ChildGuard() as guard:
-            # `give_up` sets the flag, then closes the guard. Here the guard is stored, then the flag is read. So one of
+        words = [word.replace("{file}", str(file)) for word in shell.split(self._target)]
+        with ChildGuard() as guard:  # however this process ends, the command and its child processes end with it
+            # `last` sets the flag, then closes the guard. Here the guard is stored, then the flag is read. So one of
             # the two threads always notices the other.
             self._guard = guard
-            if self.is_given_up:
+            if self._is_given_up:
                 raise SpecError(f"{words[0]}: there was no time for it")
             process = guard.start(words)
             try:
@@ -154,9 +149,3 @@ class _Command:
         if process.returncode:
             said = errors.decode(errors="replace").strip().splitlines() or [f"exit status {process.returncode}"]
             raise SpecError(f"{words[0]}: {said[-1][:WORDS_MAX]}")
-
-    def give_up(self) -> None:
-        """Kill the running command, and start no other. Any thread may call this."""
-        self.is_given_up = True
-        if self._guard is not None:
-            self._guard.close()

@@ -108,16 +108,15 @@ class Checkpoints:
         accept: raises GossipError for a checkpoint that does not belong to this run. Returns (None, []) where there is
         no file. Raises SpecError where there are files, but none is valid.
         """
-        paths = self.paths()
         wrong: list[str] = []
-        for path in paths:
+        for path in self.paths():
             try:
                 checkpoint = read_checkpoint(path)
                 accept(checkpoint)
                 return checkpoint, wrong
             except GossipError as error:
                 wrong.append(str(error) if str(path) in str(error) else f"{path}: {error}")
-        if paths:
+        if wrong:
             raise SpecError(
                 f"{'; '.join(wrong)}. Put a copy of one of them back (a backup has the newest), or start anew with "
                 "--fresh"
@@ -126,9 +125,7 @@ class Checkpoints:
 
     def paths(self) -> list[Path]:
         """The files, newest first."""
-        found = {path: _NAME.fullmatch(path.name) for path in self._files()}
-        steps = {path: int(match[1]) for path, match in found.items() if match}
-        return sorted(steps, key=lambda path: -steps[path])
+        return sorted((path for path in self._files() if _NAME.fullmatch(path.name)), key=step_of, reverse=True)
 
     def set_aside(self, newer_than: int) -> None:
         """Rename the checkpoints after step `newer_than`, which `load` refused.
@@ -136,7 +133,7 @@ class Checkpoints:
         Otherwise they would count among the newest KEPT, and valid ones be deleted instead.
         """
         for path in self.paths():
-            if int(_NAME.fullmatch(path.name)[1]) > newer_than:  # type: ignore[index]
+            if step_of(path) > newer_than:
                 with contextlib.suppress(OSError):
                     path.replace(path.with_suffix(".damaged"))
 
@@ -169,6 +166,10 @@ def sparse(ages: Sequence[float], count: int) -> list[int]:
     return kept[-count:] if count else []
 
 
+def step_of(path: Path) -> int:
+    return int(path.stem.removeprefix("checkpoint-"))
+
+
 def saved_at(path: Path, notes: Mapping[str, Any]) -> float:
     """When a checkpoint was made: Unix time. Before version 0.3.0 its notes did not say so. Raises OSError."""
     return float(notes.get("saved_at", 0.0)) or path.stat().st_mtime
@@ -180,10 +181,9 @@ def read_notes(path: Path) -> dict[str, Any]:
         with path.open("rb") as file:
             length = file.read(_LENGTH.size)
             header = _read_header(length + file.read(min(HEADER_BYTES_MAX, *_LENGTH.unpack(length))))
-        notes: dict[str, Any] = parse_json(header["__metadata__"]["notes"])
+        return parse_json(header["__metadata__"]["notes"])
     except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
         raise SpecError(f"{path}: damaged, or no checkpoint of this version") from error
-    return notes
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -203,8 +203,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
     contents = {name: _bytes_of(memoryview(array.data)) for name, array in sorted(arrays.items())}
     if digest != _digest_of(notes, contents).hexdigest():
         raise SpecError(f"{path}: damaged, its contents do not match its digest")
-    found: dict[str, Any] = parse_json(notes)
-    return Checkpoint(path, int(_NAME.fullmatch(path.name)[1]), arrays, found)  # type: ignore[index]
+    return Checkpoint(path, step_of(path), arrays, parse_json(notes))
 
 
 def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Iterator[bytes]:
@@ -226,7 +225,9 @@ def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
     The safetensors library is not used for this, because it would copy whole tensors.
     """
     table: dict[str, Any] = {"__metadata__": {"format": FORMAT, "digest": digest, "notes": text}}
-    for (name, buffer), (first, end) in zip(buffers.items(), _offsets(buffers), strict=True):
+    end = 0
+    for name, buffer in buffers.items():
+        first, end = end, end + buffer.nbytes
         table[name] = {"dtype": DTYPES[buffer.format], "shape": list(buffer.shape or ()), "data_offsets": [first, end]}
     header = json.dumps(table, separators=(",", ":")).encode()
     header += b" " * (-len(header) % 8)
@@ -235,13 +236,6 @@ def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
             errno.EFBIG, f"the notes take {len(header):,} bytes, at most {HEADER_BYTES_MAX:,} can be read back"
         )
     return _LENGTH.pack(len(header)) + header
-
-
-def _offsets(buffers: Mapping[str, memoryview]) -> Iterator[tuple[int, int]]:
-    end = 0
-    for buffer in buffers.values():
-        first, end = end, end + buffer.nbytes
-        yield first, end
 
 
 def _read_header(data: bytes) -> dict[str, Any]:

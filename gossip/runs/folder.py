@@ -59,10 +59,13 @@ class RunFolder:
         name: in place of the experiment's. Raises SpecError where it cannot be made, or holds a run already.
         """
         name = name or experiment.name
-        path = wanted or under / name
         try:
-            run = cls(_claim(wanted) if wanted else _next_free(under, name))
+            run = cls(wanted or _next_free(under, name))
+            run.path.mkdir(parents=True, exist_ok=True)
+            if (run.path / "run.json").exists():
+                raise SpecError(f"{run.path}: holds a run already; choose another --run-dir or remove it")
         except OSError as error:
+            path = wanted or under / name
             raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
         run.write_spec(experiment)
         data_dir = experiment.on_this_machine(data_dir=data_dir).node.data_folder
@@ -106,6 +109,10 @@ class RunFolder:
     def name(self) -> str:
         """The run's name: that of the folder, or of the launcher's folder where this is one of its nodes'."""
         return self.path.parents[1].name if self.path.parent.name == "nodes" else self.path.name
+
+    def with_nodes(self) -> list[Path]:
+        """This folder, then those of the nodes that a launcher has started in it."""
+        return [self.path, *sorted(self.path.glob("nodes/*/"))]
 
     @property
     def checkpoints(self) -> Checkpoints:
@@ -183,15 +190,8 @@ class RunFolder:
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
-        texts = (
-            experiment.canonical(),
-            columns,
-            label,
-            recipe.dtype,
-            recipe.backbone or "",
-            recipe.backbone_sha256 or "",
-        )
-        data = portable.pack(model.layers, recipe.classes, recipe.mean, recipe.std, x, *texts)
+        inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
+        data = portable.pack(model.layers, recipe.classes, recipe.mean, recipe.std, x, experiment.canonical(), *inputs)
         self._write(self.model.name, data)
 
     def load_model(self, model: Model) -> np.ndarray:
@@ -242,14 +242,6 @@ class RunLock(Lock):
     def take(cls, folder: Path) -> RunLock:
         """Raises BlockingIOError where another process holds it, OSError where it cannot be made."""
         return cls(open_descriptor(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
-
-
-def _claim(path: Path) -> Path:
-    """Create the folder that the user chose. It may exist, but must not hold a run. Raises SpecError, OSError."""
-    path.mkdir(parents=True, exist_ok=True)
-    if (path / "run.json").exists():
-        raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
-    return path
 
 
 def _next_free(under: Path, name: str) -> Path:

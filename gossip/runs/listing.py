@@ -12,11 +12,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from gossip.history import COMPLETED
 from gossip.observe import older_files, strict_json
-from gossip.runs.run_row import Row, read_row, time_of
+from gossip.runs.run_row import Row, read_object, read_row, time_of
 from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
@@ -25,8 +23,6 @@ PREPARING_S = 900.0  # in which a run may get its data and tell nothing
 MARKS = "board.json"  # what people say of a run: tags, a note
 EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
 FINDING = b'"event":"finding"'
-
-_decode = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 class Listing:
@@ -41,7 +37,7 @@ class Listing:
 
     def rows(self) -> list[Row]:
         """One for each run, the newest first. A job of the queue that trains a run is one with it."""
-        found = {path.relative_to(self.folder).as_posix(): path for path in self._runs()}
+        found = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
         known = {name: self._read(name, path) for name, path in found.items()}
         rows = {name: _with_state_now(row) for name, (_, row) in known.items()}
         self._known = known  # only now: other threads may ask for a run meanwhile
@@ -109,23 +105,18 @@ class Listing:
             return None
         return self.folder / asked if (self.folder / asked / "run.json").is_file() else None
 
-    def _runs(self) -> Iterator[Path]:
-        """Folders with run.json. Those of a launcher's nodes lie in the launcher's, and are not listed."""
-        level = [self.folder]
-        for _ in range(DEPTH_MAX):
-            deeper = []
-            for folder in level:
-                try:
-                    names = [entry for entry in os.scandir(folder) if entry.is_dir() and not entry.name.startswith(".")]
-                except OSError:
-                    continue
-                for entry in names:
-                    path = Path(entry.path)
-                    if (path / "run.json").is_file():
-                        yield path
-                    else:
-                        deeper.append(path)
-            level = deeper
+
+def _runs(folder: Path, depth: int) -> Iterator[Path]:
+    """Folders with run.json. Those of a launcher's nodes lie in the launcher's, and are not listed."""
+    try:
+        paths = [Path(entry.path) for entry in os.scandir(folder) if entry.is_dir() and not entry.name.startswith(".")]
+    except OSError:
+        return
+    for path in paths:
+        if (path / "run.json").is_file():
+            yield path
+        elif depth > 1:
+            yield from _runs(path, depth - 1)
 
 
 def _count(word: bytes, path: str, start: int, end: int) -> int:
@@ -144,17 +135,14 @@ def shown_state(row: Row) -> str:
 
 def marks(run: Path) -> dict[str, Any]:
     """{"tags": [...], "note": "..."}, and other things that people have set on the board for this run."""
-    try:
-        return {"tags": [], "note": ""} | _decode((run / MARKS).read_bytes())
-    except (OSError, msgspec.DecodeError):
-        return {"tags": [], "note": ""}
+    return {"tags": [], "note": ""} | read_object(run / MARKS)
 
 
 def has_like_shards(run: Path) -> bool:
     """Whether the nodes of a run hold the same kinds of data, as far as its experiment says."""
     try:
-        return _decode((run / "run.json").read_bytes())["spec"]["data"]["partition"] == "iid"
-    except (OSError, msgspec.DecodeError, KeyError, TypeError):
+        return read_object(run / "run.json")["spec"]["data"]["partition"] == "iid"
+    except (KeyError, TypeError):
         return True
 
 

@@ -6,7 +6,7 @@ Those are worth inspecting. Often the label is wrong, or the sample shows what t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, log10
 from typing import Any
 
@@ -81,63 +81,49 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
     if wrong.size:
         sure = trained.predict(images[wrong])[1][np.arange(len(wrong)), evaluation.predictions[wrong]]
     order = np.argsort(-sure, kind="stable")[:most]
-    chosen = wrong[order]
-    given, taken = labels[chosen], evaluation.predictions[chosen]
-    first = slice(MISTAKES_MAX)
-    values = misleading_values(trained, images, chosen[first], given[first], taken[first])
-    values += [{}] * (len(chosen) - len(values))
-    mistakes = tuple(
-        Mistake(sample, dataset.test_names[sample] if dataset.test_names else "", label, answer, float(share), told)
-        for sample, label, answer, share, told in zip(
-            chosen.tolist(), given.tolist(), taken.tolist(), sure[order], values, strict=True
-        )
-    )
-    return Examination(evaluation.accuracy, evaluation.loss, confusion, mistakes)
+    features = _features_by_column(trained.columns)
+    mistakes: list[Mistake] = []
+    for sample, probability in zip(wrong[order].tolist(), sure[order].tolist(), strict=True):
+        name = dataset.test_names[sample] if dataset.test_names else ""
+        mistake = Mistake(sample, name, int(labels[sample]), int(evaluation.predictions[sample]), probability, {})
+        if features and len(mistakes) < MISTAKES_MAX:
+            mistake = replace(mistake, values=_misleading_values(trained, images, mistake, features))
+        mistakes.append(mistake)
+    return Examination(evaluation.accuracy, evaluation.loss, confusion, tuple(mistakes))
 
 
 # -- Rows of a table -------------------------------------------------------------------------------------------------
 
 
-def misleading_values(
-    trained: TrainedModel,
-    images: Inputs,
-    chosen: NDArray[np.integer],
-    labels: NDArray[np.uint16],
-    answers: NDArray[np.uint16],
-) -> list[dict[str, str]]:
-    """For each chosen row, the values that speak most for the wrong answer, by column; {} for pictures.
+def _features_by_column(columns: Sequence[Column]) -> dict[str, list[int]]:
+    """For each column of the table, the indices of the features that it became; {} for pictures."""
+    names = [name for name, _, _ in columns]
+    found: dict[str, list[int]] = {}
+    for index, name in enumerate(names):
+        found.setdefault(source_of(name, names), []).append(index)
+    return found
+
+
+def _misleading_values(
+    trained: TrainedModel, images: Inputs, mistake: Mistake, features: dict[str, list[int]]
+) -> dict[str, str]:
+    """The values of a row that speak most for the wrong answer, by column.
 
     Each column in turn gets the values of some other rows: the more the wrong answer then loses against the right one,
     the more the row's own value misleads the model.
     """
-    columns = trained.columns
-    if not columns or not len(chosen):
-        return [{} for _ in chosen]
-    names = [name for name, _, _ in columns]
-    sources = np.array([source_of(name, names) for name in names])
-    titles = [*dict.fromkeys(sources.tolist())]
-    flat = images.reshape(len(images), -1)
+    flat, titles = images.reshape(len(images), -1), list(features)
     count = min(len(flat), max(1, min(OTHERS, TRIED_MAX // len(titles))))
-    others = flat[np.linspace(0, len(flat) - 1, count).astype(int)]
-    found = []
-    for number, label, answer in zip(chosen, labels, answers, strict=True):
-        rows = np.tile(flat[number], (len(titles), count, 1))
-        for place, title in enumerate(titles):
-            its_own = np.flatnonzero(sources == title)
-            rows[place][:, its_own] = others[:, its_own]
-        logits = trained.network.logits(trained.found.x, np.vstack([flat[number], *rows]).reshape(-1, *trained.shape))
-        lead = logits[:, answer] - logits[:, label]
-        misled = lead[0] - lead[1:].reshape(len(titles), count).mean(axis=1)
-        ranked = np.argsort(-misled, kind="stable")[:VALUES_TOLD].tolist()
-        row = flat[number]
-        found.append(
-            {
-                titles[place]: _value(titles[place], columns, row, np.flatnonzero(sources == titles[place]).tolist())
-                for place in ranked
-                if misled[place] > max(0.0, misled.max() / LEAST_SHARE)
-            }
-        )
-    return found
+    row, others = flat[mistake.sample], flat[np.linspace(0, len(flat) - 1, count).astype(int)]
+    rows = np.tile(row, (len(titles), count, 1))
+    for changed, indices in zip(rows, features.values(), strict=True):
+        changed[:, indices] = others[:, indices]
+    logits = trained.network.logits(trained.found.x, np.vstack([row, *rows]).reshape(-1, *trained.shape))
+    lead = logits[:, mistake.answer] - logits[:, mistake.label]
+    misled = lead[0] - lead[1:].reshape(len(titles), count).mean(axis=1)
+    ranked = np.argsort(-misled, kind="stable")[:VALUES_TOLD].tolist()
+    worst = [titles[place] for place in ranked if misled[place] > max(0.0, misled.max() / LEAST_SHARE)]
+    return {title: _value(title, trained.columns, row, features[title]) for title in worst}
 
 
 def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[int]) -> str:

@@ -27,10 +27,7 @@ Row = dict[str, Any]
 
 def read_row(path: Path, name: str) -> Row:
     """All but the state, which time changes, and what people and other runs say. name: its id in the list."""
-    try:
-        notes = _decode(read_file(path / "run.json"))
-    except (OSError, msgspec.DecodeError):
-        notes = {}
+    notes = read_object(path / "run.json")
     result, spec, job = (_table(notes.get(part)) for part in ("result", "spec", "job"))
     nodes = len(result.get("nodes") or list(path.glob("nodes/*/events.jsonl")))
     log = _end_of(path / "events.jsonl", min(TAIL_BYTES, NODE_BYTES * (nodes or 1)))
@@ -132,6 +129,14 @@ def _end_of(events: Path, most: int) -> RunHistory:
     if any(node.get("step") for node in nodes) and not any("loss" in node for node in nodes):
         history.read_end(LOSS_BYTES)
     return history
+
+
+def read_object(path: Path) -> dict[str, Any]:
+    """The JSON object in a file; {} where it is missing or damaged."""
+    try:
+        return _decode(read_file(path))
+    except (OSError, msgspec.DecodeError):
+        return {}
 
 
 def _table(value: Any) -> dict[str, Any]:

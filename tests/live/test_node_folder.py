@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from gossip.errors import SpecError
-from gossip.live.node_folder import Addresses, find_home, first_swarm_file, keep_keys
+from gossip.live.node_folder import Addresses, Home, find_home, first_swarm_file, keep_keys
 from gossip.live.node_start import ANYWHERE, NodeOptions, as_before, machine_of, shard_for, to_remember
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
@@ -167,3 +167,15 @@ def test_a_founder_notes_its_first_member_at_once_and_a_crowd_once_a_second(tmp_
     meet(8)
     meet(9)
     assert known_at(101.5) == 1 and known_at(102.0) == 3
+
+
+def test_a_mistyped_folder_to_resume_is_not_left_behind(tmp_path: Path) -> None:
+    """It would hide a later run of that name under runs/, which is looked for only where no such folder exists."""
+    with pytest.raises(SpecError, match="no run there to go on with"):
+        find_home(NodeOptions(run_dir=tmp_path / "typo"), None)
+    assert not (tmp_path / "typo").exists()
+
+
+def test_a_node_can_leave_a_folder_that_was_deleted(tmp_path: Path) -> None:
+    """Its own error, that the result cannot be saved, must not be replaced by a traceback."""
+    Home(made=tmp_path / "deleted").leave()
