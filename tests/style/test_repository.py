@@ -123,6 +123,6 @@ def test_nothing_is_installed_twice(tmp_path: Path) -> None:
 
 def test_all_tests_with_pytorch_are_marked_slow() -> None:
     """`make test` does not collect their folder, and `make check` runs only marked tests."""
-    files = sorted((ROOT / "tests" / "torch").rglob("test_*.py"))
+    files = sorted((CHECKOUT / "tests" / "torch").rglob("test_*.py"))
     assert files
     assert not [path for path in files if not re.search(r"\npytestmark = .*mark\.slow", path.read_text("utf-8"))]
