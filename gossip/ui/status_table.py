@@ -41,7 +41,9 @@ class StatusTable:
         yield Text(printable(title), style="bold", overflow="ignore")
         filled = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
         columns, rows = [COLUMNS[n] for n in filled], [[row[n] for n in filled] for row in rows]
-        yield table_that_fits("", columns, rows, FIRST_TO_GO, console, options.max_width)
+        speed = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
+        heads, first_to_go = ([speed.get(name, name) for name in names] for names in (columns, FIRST_TO_GO))
+        yield table_that_fits("", heads, rows, first_to_go, console, options.max_width)
         yield from (Text("  " + printable(line)) for line in more)
         if self._note and "is over" not in title:
             yield Text("  " + printable(self._note), style="dim")
@@ -52,27 +54,29 @@ def headlines(report: Report) -> list[str]:
     swarm = report["swarm"]
     if report["when"] == "past":
         return _past_lines(report)
-    time_s = swarm.get("time_s")
+    time_s, unit = swarm.get("time_s"), swarm.get("unit", "samples")
     is_timed = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
-    of = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} samples"
+    of = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
     ends = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
-    wants = ", ".join(f"{name} {value}" for name, value in swarm["owner_wants"].items())
-    banned = ", ".join(node["name"] for node in swarm.get("banned", ()))
     return [
         f"{swarm['experiment']}: {counted(swarm['members'], 'member')}, {swarm['training']} training, "
         f"running for {duration(swarm['run_s'])}",
-        f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} samples/s{ends}",
-        *([f"set by the owner: {wants}"] if wants else []),
-        *([f"banned by the owner: {banned}"] if banned else []),
-        *([f"accuracy: {note}"] if (note := accuracy_note(swarm)) else []),
-        *(
-            [f"no member here holds out samples of {some_of(absent)}"]
-            if (absent := swarm.get("absent_classes"))
-            else []
-        ),
+        f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} {unit}/s{ends}",
+        *_swarm_notes(swarm),
         *_link_notes(report["nodes"]),
         *_version_notes(report["nodes"]),
     ]
+
+
+def _swarm_notes(swarm: Report) -> Iterator[str]:
+    if wants := swarm["owner_wants"]:
+        yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in wants.items())
+    if banned := swarm.get("banned"):
+        yield "banned by the owner: " + ", ".join(node["name"] for node in banned)
+    if note := accuracy_note(swarm):
+        yield f"accuracy: {note}"
+    if absent := swarm.get("absent_classes"):
+        yield f"no member here holds out samples of {some_of(absent)}"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 from rich.console import Console
 
+from gossip.live.status import _swarm, report_past
 from gossip.protocol.interface.routes import through
+from gossip.runs import RunFolder
+from gossip.spec import from_table
 from gossip.ui.status_table import StatusTable, headlines
 
 
@@ -64,6 +68,18 @@ def test_the_swarm_in_two_lines() -> None:
         "links: all direct",
     ]
     assert "left" not in headlines(now(node("n0"), ends_in_s=None))[1]
+
+
+@pytest.mark.parametrize("width", [30, 120])
+def test_a_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
+    """Only the loop knows how many samples a step has."""
+    loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
+    present = now(node("n0"), **_swarm([], loop, {}))
+    assert headlines(present)[1] == "0.0% of 500 steps, 0 steps/s"
+    past = report_past(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
+    for report in (present, past):
+        text = "\n".join(drawn(report, width))
+        assert "samples" not in text and ("12,346" in text) == (width == 120)
 
 
 def test_a_banned_node_is_marked_whatever_others_say_of_it() -> None:
