@@ -55,16 +55,13 @@ def accuracy_picture(
     target: the accuracy asked for, drawn as a dashed line. alone: the accuracy of a node without the others, a dotted
     line. Points whose accuracy is not from 0 to 1, such as nan, are left out. A curve may have no points.
     """
-    curves = [_Drawn(curve, *_style(number)) for number, curve in enumerate(history)]
+    curves = [_Drawn(curve, number) for number, curve in enumerate(history)]
     points = [point for drawn in curves for point in drawn.points]
     references = [level for level in (target, alone) if level is not None]
     accuracy_low = _floor(min([accuracy for _, _, accuracy in points] + references, default=0.0))
     legend, legend_height = _legend(curves)
     height = LEGEND_TOP + legend_height + 6
-    body = [
-        draw.text(28, 40, title, size=20, weight=600),
-        draw.text(28, 63, subtitle, colour=draw.SOFT, size=13),
-    ]
+    body: list[str] = []
     axes: tuple[tuple[int, str, Callable[[float], str]], ...] = (
         (0, "samples trained by the whole swarm", draw.count),
         (1, "bytes sent by the node itself", _bytes),
@@ -73,7 +70,10 @@ def accuracy_picture(
         high = max([point[column] for point in points], default=0) or 1
         x = draw.Scale(0, high * 1.03, left, left + PANEL_WIDTH)
         y = draw.Scale(accuracy_low, 1.0, PANEL_TOP + PANEL_HEIGHT, PANEL_TOP)
-        body += _axes(x, y, label, unit)
+        x_ticks = {value: unit(value) for value in draw.ticks(x.low, x.high, 5)}
+        y_ticks = {value: f"{100 * value:.0f} %" for value in draw.ticks(y.low, y.high, 5)}
+        body += draw.axes(x, y, x_ticks, y_ticks, label)
+        body.append(draw.text(left, PANEL_TOP - 14, "test accuracy", weight=600))
         for drawn in curves:
             body += drawn.line(x, y, column)
         body += _reference(x, y, target, "target", "7 4", x.stop - 4)
@@ -84,7 +84,7 @@ def accuracy_picture(
             body.append(
                 draw.text((x.start + x.stop) / 2, PANEL_TOP + 150, "nothing measured yet", draw.SOFT, anchor="middle")
             )
-    return draw.document(WIDTH, height, title, [*body, *legend])
+    return draw.document(WIDTH, height, title, subtitle, [*body, *legend])
 
 
 def gathered(curves: Sequence[Curve]) -> list[Curve]:
@@ -108,8 +108,9 @@ def gathered(curves: Sequence[Curve]) -> list[Curve]:
 class _Drawn:
     """A curve with its colour and dash pattern. It draws itself onto the scales it is given."""
 
-    def __init__(self, curve: Curve, colour: str, dash: str) -> None:
-        self.curve, self.colour, self.dash = curve, colour, dash
+    def __init__(self, curve: Curve, number: int) -> None:
+        use, colour = divmod(number, len(draw.COLOURS))
+        self.curve, self.colour, self.dash = curve, draw.COLOURS[colour], DASHES[use % len(DASHES)]
         self.points = [point for point in curve.points if 0 <= point[2] <= 1]  # leaves out nan, too
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
@@ -117,35 +118,13 @@ class _Drawn:
             thinned = self.points[:: -(-len(self.points) // POINTS_MAX)]
             if thinned[-1] is not self.points[-1]:
                 thinned.append(self.points[-1])
-            path = " ".join(f"{x(point[column]):.1f},{y(point[2]):.1f}" for point in thinned)
-            yield (
-                f'<polyline points="{path}" fill="none" stroke="{self.colour}" stroke-width="1.8" '
-                f'stroke-linejoin="round" stroke-linecap="round"{draw.dashed(self.dash)}/>'
-            )
+            yield draw.polyline([(x(point[column]), y(point[2])) for point in thinned], self.colour, 1.8, self.dash)
 
     def marks(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
         if self.points and self.curve.end in MARKS:
             yield _mark(self.curve.end, x(self.points[-1][column]), y(self.points[-1][2]), self.colour)
         if self.points and self.curve.joined:
             yield _mark("joined", x(self.points[0][column]), y(self.points[0][2]), self.colour)
-
-
-def _style(number: int) -> tuple[str, str]:
-    """The colour and dash pattern of the node with this number."""
-    return draw.COLOURS[number % len(draw.COLOURS)], DASHES[number // len(draw.COLOURS) % len(DASHES)]
-
-
-def _axes(x: draw.Scale, y: draw.Scale, label: str, unit: Callable[[float], str]) -> Iterator[str]:
-    """Grid lines, tick labels and the names of both axes."""
-    for value in draw.ticks(y.low, y.high, 5):
-        yield draw.rule(x.start, y(value), x.stop, y(value), draw.RULE)
-        yield draw.text(x.start - 10, y(value) + 4, f"{100 * value:.0f} %", draw.SOFT, anchor="end")
-    for value in draw.ticks(x.low, x.high, 5):
-        yield draw.rule(x(value), y.start, x(value), y.start + 5, draw.SOFT)
-        yield draw.text(x(value), y.start + 20, unit(value), draw.SOFT, anchor="middle")
-    yield draw.rule(x.start, y.start, x.stop, y.start, draw.SOFT)
-    yield draw.text(x.start, y.stop - 14, "test accuracy", draw.INK, weight=600)
-    yield draw.text(x.stop, y.start + 42, label, draw.INK, anchor="end", weight=600)
 
 
 def _reference(

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Self
 
 from rich.box import SIMPLE_HEAD
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.live import Live
-from rich.measure import Measurement
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
@@ -140,7 +140,7 @@ def table_that_fits(
     for name in ("", *first_to_go):
         kept = [column for column in kept if column != name]
         table = _table(title, kept, [[row[columns.index(column)] for column in kept] for row in rows])
-        if Measurement.get(console, console.options.update(width=10_000), table).maximum <= width:
+        if console.measure(table, options=console.options.update(width=10_000)).maximum <= width:
             break
     return table
 
@@ -204,7 +204,7 @@ class SwarmConsole:
         self._line_at = 0.0
         self._has_suggested_scaling = self._has_said_too_short = False
 
-    def __enter__(self) -> SwarmConsole:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -269,10 +269,6 @@ class NodeConsole(SwarmConsole):
     def __init__(self, console: Console | None = None) -> None:
         super().__init__("this node", console)
         self._has_begun = False  # to train
-
-    def __enter__(self) -> NodeConsole:
-        super().__enter__()
-        return self
 
     def on_event(self, event: Event) -> None:
         self._has_begun |= event["event"] in ("training", "paused", "state_received")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections.abc import Iterator, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 
 from PIL import ImageDraw, ImageFont, features
@@ -30,9 +30,7 @@ class Writer:
     def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
         self._size, self._folders = size, folders
         self._own = ImageFont.load_default(size=size)
-        self._fonts: dict[Path, ImageFont.FreeTypeFont | None] = {}
-        self._has: dict[tuple[Path, str], bool] = {}
-        self._file_of: dict[str, Path | None] = {}  # by letter
+        self._file, self._is_in, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
         """Whether there is a font for each letter. Others are drawn as question marks."""
@@ -58,30 +56,23 @@ class Writer:
             run += letter
         yield run, (file and self._font(file)) or self._own
 
-    def _file(self, letter: str) -> Path | None:
-        if letter not in self._file_of:
-            # Without libraqm, Pillow would write Arabic and Hebrew from left to right.
-            is_possible = unicodedata.bidirectional(letter) not in ("R", "AL") or features.check("raqm")
-            files = self._files if is_possible else []
-            self._file_of[letter] = next((file for file in files if self._is_in(file, letter)), None)
-        return self._file_of[letter]
+    def _find_file(self, letter: str) -> Path | None:
+        if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):
+            return None  # without libraqm, Pillow would write Arabic and Hebrew from left to right
+        return next((file for file in self._files if self._is_in(file, letter)), None)
 
-    def _is_in(self, file: Path, letter: str) -> bool:
-        if (file, letter) not in self._has:
-            font = self._font(file)
-            try:
-                self._has[file, letter] = font is not None and (letter == " " or _has_glyph(font, letter))
-            except OSError:  # a damaged font
-                self._has[file, letter] = False
-        return self._has[file, letter]
+    def _has_letter(self, file: Path, letter: str) -> bool:
+        font = self._font(file)
+        try:
+            return font is not None and (letter == " " or _has_glyph(font, letter))
+        except OSError:  # a damaged font
+            return False
 
-    def _font(self, file: Path) -> ImageFont.FreeTypeFont | None:
-        if file not in self._fonts:
-            try:
-                self._fonts[file] = ImageFont.truetype(file, self._size)
-            except OSError:  # damaged, or of bitmaps in other sizes, as emoji are
-                self._fonts[file] = None
-        return self._fonts[file]
+    def _load_font(self, file: Path) -> ImageFont.FreeTypeFont | None:
+        try:
+            return ImageFont.truetype(file, self._size)
+        except OSError:  # damaged, or of bitmaps in other sizes, as emoji are
+            return None
 
     @cached_property
     def _files(self) -> list[Path]:

@@ -33,48 +33,23 @@ def rate_picture(
     x = draw.Scale(math.log10(rates[0]), math.log10(max(rates[-1], 1.01 * rates[0])), LEFT, RIGHT)
     finite = [loss for loss in smoothed if math.isfinite(loss)]
     y = draw.Scale(0.0, 1.5 * max(smoothed[0], min(finite, default=1.0), 1e-9), BOTTOM, TOP)
+    powers = range(math.ceil(x.low - 1e-9), math.floor(x.high + 1e-9) + 1)
+    y_ticks = {value: f"{value:g}" for value in draw.ticks(y.low, y.high, 5)}
+
+    def pixels(values: Sequence[float]) -> Iterator[tuple[float, float]]:
+        for rate, loss in zip(rates, values, strict=True):
+            if 0 <= loss <= y.high:  # leaves out nan, too
+                yield x(math.log10(rate)), y(loss)
+
     body = [
-        draw.text(28, 40, title, size=20, weight=600),
-        draw.text(28, 63, subtitle, colour=draw.SOFT, size=13),
-        *_axes(x, y),
-        *_dots(x, y, rates, losses),
-        _line(x, y, rates, smoothed),
+        *draw.axes(x, y, {power: f"{10.0**power:g}" for power in powers}, y_ticks, "learning rate"),
+        draw.text(LEFT, TOP - 20, "training loss", weight=600),
+        *(f'<circle cx="{cx:.1f}" cy="{cy:.1f}" r="1.6" fill="{LOSS}" opacity="0.3"/>' for cx, cy in pixels(losses)),
+        draw.polyline(pixels(smoothed), LOSS, 2),
         *_mark(x, suggested, "suggested", GOOD, "", "end"),
         *_mark(x, diverged_at, "diverges", BAD, "6 4", "start"),
     ]
-    return draw.document(WIDTH, HEIGHT, title, body)
-
-
-def _axes(x: draw.Scale, y: draw.Scale) -> Iterator[str]:
-    for value in draw.ticks(y.low, y.high, 5):
-        yield draw.rule(LEFT, y(value), RIGHT, y(value), draw.RULE)
-        yield draw.text(LEFT - 10, y(value) + 4, f"{value:g}", draw.SOFT, anchor="end")
-    for power in range(math.ceil(x.low - 1e-9), math.floor(x.high + 1e-9) + 1):
-        yield draw.rule(x(power), BOTTOM, x(power), BOTTOM + 5, draw.SOFT)
-        yield draw.text(x(power), BOTTOM + 20, f"{10.0**power:g}", draw.SOFT, anchor="middle")
-    yield draw.rule(LEFT, BOTTOM, RIGHT, BOTTOM, draw.SOFT)
-    yield draw.text(LEFT, TOP - 20, "training loss", draw.INK, weight=600)
-    yield draw.text(RIGHT, BOTTOM + 42, "learning rate", draw.INK, anchor="end", weight=600)
-
-
-def _dots(x: draw.Scale, y: draw.Scale, rates: Sequence[float], losses: Sequence[float]) -> Iterator[str]:
-    """The loss of every batch."""
-    for rate, loss in zip(rates, losses, strict=True):
-        if 0 <= loss <= y.high:  # leaves out nan, too
-            at = f'cx="{x(math.log10(rate)):.1f}" cy="{y(loss):.1f}"'
-            yield f'<circle {at} r="1.6" fill="{LOSS}" opacity="0.3"/>'
-
-
-def _line(x: draw.Scale, y: draw.Scale, rates: Sequence[float], smoothed: Sequence[float]) -> str:
-    points = [
-        f"{x(math.log10(rate)):.1f},{y(loss):.1f}"
-        for rate, loss in zip(rates, smoothed, strict=True)
-        if 0 <= loss <= y.high
-    ]
-    return (
-        f'<polyline points="{" ".join(points)}" fill="none" stroke="{LOSS}" stroke-width="2" '
-        'stroke-linejoin="round" stroke-linecap="round"/>'
-    )
+    return draw.document(WIDTH, HEIGHT, title, subtitle, body)
 
 
 def _mark(x: draw.Scale, rate: float | None, words: str, colour: str, dash: str, anchor: str) -> Iterator[str]:

@@ -7,7 +7,7 @@ the same on a light and on a dark page.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
@@ -30,14 +30,27 @@ class Scale(NamedTuple):
         return self.start + (value - self.low) / (self.high - self.low) * (self.stop - self.start)
 
 
-def document(width: int, height: int, title: str, body: Sequence[str]) -> str:
-    """A complete SVG document with a background."""
+def document(width: int, height: int, title: str, subtitle: str, body: Sequence[str]) -> str:
+    """A complete SVG document with a background and a heading."""
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
         f'role="img" font-family="{FONTS}">'
     )
     paper = f'<rect width="{width}" height="{height}" rx="10" fill="{PAPER}"/>'
-    return "\n".join([head, f"<title>{safe(title)}</title>", paper, *body, "</svg>"]) + "\n"
+    heading = text(28, 40, title, size=20, weight=600), text(28, 63, subtitle, SOFT, size=13)
+    return "\n".join([head, f"<title>{safe(title)}</title>", paper, *heading, *body, "</svg>"]) + "\n"
+
+
+def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[float, str], x_name: str) -> Iterator[str]:
+    """Grid lines, the x axis with its name, and the labels of the ticks, which are given by value."""
+    for value, label in y_ticks.items():
+        yield rule(x.start, y(value), x.stop, y(value), RULE)
+        yield text(x.start - 10, y(value) + 4, label, SOFT, anchor="end")
+    for value, label in x_ticks.items():
+        yield rule(x(value), y.start, x(value), y.start + 5, SOFT)
+        yield text(x(value), y.start + 20, label, SOFT, anchor="middle")
+    yield rule(x.start, y.start, x.stop, y.start, SOFT)
+    yield text(x.stop, y.start + 42, x_name, anchor="end", weight=600)
 
 
 def ticks(low: float, high: float, wanted: int) -> Iterable[float]:
@@ -76,6 +89,12 @@ def text(
 def rule(x1: float, y1: float, x2: float, y2: float, colour: str, dash: str = "") -> str:
     ends = f'x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}"'
     return f'<line {ends} stroke="{colour}" stroke-width="1"{dashed(dash)}/>'
+
+
+def polyline(pixels: Iterable[tuple[float, float]], colour: str, width: float, dash: str = "") -> str:
+    points = " ".join(f"{x:.1f},{y:.1f}" for x, y in pixels)
+    stroke = f'stroke="{colour}" stroke-width="{width}" stroke-linejoin="round" stroke-linecap="round"'
+    return f'<polyline points="{points}" fill="none" {stroke}{dashed(dash)}/>'
 
 
 def dashed(dash: str) -> str:
