@@ -7,77 +7,34 @@ from __future__ import annotations
 
 import re
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from gossip import __version__
-from gossip.commands import (
-    audit,
-    background,
-    board,
-    data,
-    deploy,
-    directory,
-    doctor,
-    experiments,
-    export,
-    identity,
-    log,
-    lr_find,
-    own,
-    owner,
-    plan,
-    publish,
-    queue,
-    rollback,
-    simulate,
-    status,
-    sweep,
-    thanks,
-    unit,
-    volunteer,
-    warmup,
-)
-from gossip.commands import meet as meeting
-from gossip.commands import ticket as tickets
-from gossip.commands.options import meet, open_port, read_with, sample
-from gossip.commands.sections import SectionedGroup
+from gossip.commands import background, data, experiments, options, own, owner
+from gossip.commands.options import FILE, PATH, bytes_per_s, checked_by, flag, is_given, option, text_option
+from gossip.commands.output import print_json, wants_json
+from gossip.commands.sections import SECTIONS, SectionedGroup
 from gossip.errors import GossipError, RunIsFinishedError, SpecError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
-
-as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
-data_dir = click.option("--data-dir", default="", help="Folder that holds the data files.")
-run_dir = click.option("--run-dir", type=click.Path(path_type=Path), help="Folder for the run.  [default: runs/NAME]")
 
 DATA_TWICE = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
 NO_DATA = "an experiment, whose data all members get"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
-def _node_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
-    if name is not None and not NODE_NAME.fullmatch(name):
+def _node_name(name: str) -> str:
+    if not NODE_NAME.fullmatch(name):
         raise click.BadParameter(f"{name!r}: expected 1 to 32 letters, digits, '.', '_' or '-'")
     return name
 
 
-def _rate(rate: str) -> str:
-    from gossip.spec.units import bytes_per_s_of
-
-    if rate:
-        bytes_per_s_of(rate)
-    return rate
-
-
-upload = click.option(
-    "--upload",
-    default="",
-    metavar="RATE",
-    callback=read_with(_rate),
-    help='Upload limit per node, such as "1 mbit/s".  [default: none]',
+upload = text_option(
+    "--upload RATE", 'Upload limit per node, such as "1 mbit/s".  [default: none]', read=checked_by(bytes_per_s)
 )
 
 
@@ -88,75 +45,58 @@ def cli() -> None:
 
 
 @cli.command()
-@click.argument("spec", metavar="[SPEC|DATA]", required=False, type=click.Path(path_type=Path))
-@click.option(
-    "--join", "ticket", default="", metavar="TICKET", help="Ticket of the swarm to join, or - for standard input."
-)
-@click.option(
+@click.argument("spec", metavar="[SPEC|DATA]", required=False, type=PATH)
+@options.join
+@option(
     "--listen",
-    help='Address to accept connections on, or "none".  [default: 7700, IPv4 and IPv6; with --join, any free port]',
+    'Address to accept connections on, or "none".  [default: 7700, IPv4 and IPv6; with --join, any free port]',
 )
-@click.option(
-    "--advertise",
-    default="",
-    metavar="HOST:PORT,...",
-    help='Address where others reach this node, if it differs from --listen; "none" if they cannot.',
+@text_option(
+    "--advertise HOST:PORT,...",
+    'Address where others reach this node, if it differs from --listen; "none" if they cannot.',
 )
-@open_port
-@meet
-@click.option("--shard", type=click.IntRange(min=0), help="Shard to train on.  [default: random, from the node's key]")
-@click.option(
+@options.open_port
+@options.meet
+@option("--shard", "Shard to train on.  [default: random, from the node's key]", type=click.IntRange(min=0))
+@option(
     "--key",
-    "key_file",
-    type=click.Path(path_type=Path),
-    help="File with the key that identifies this node; created if missing.  [default: node.key in the run's folder]",
+    "File with the key that identifies this node; created if missing.  [default: node.key in the run's folder]",
+    name="key_file",
+    type=PATH,
 )
-@click.option(
-    "--secret",
-    "secret_file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help=(
-        "File with a secret that all nodes share, instead of tickets. The first node starts with SPEC and creates "
-        "the file if it is missing; the others use --join HOST:PORT."
-    ),
+@option(
+    "--secret FILE",
+    "File with a secret that all nodes share, instead of tickets. The first node starts with SPEC and creates "
+    "the file if it is missing; the others use --join HOST:PORT.",
+    name="secret_file",
+    type=PATH,
 )
-@click.option(
-    "--stay",
-    is_flag=True,
-    help="When the run is over, wait to be stopped. For supervisors that restart every program that ends.",
-)
-@own.options
-@click.option(
+@flag("--stay", "When the run is over, wait to be stopped. For supervisors that restart every program that ends.")
+@own.classes
+@own.time
+@own.same_as
+@own.share
+@own.privacy
+@data.label
+@data.backbone
+@option(
     "--name",
-    callback=_node_name,
-    help="Name of the node in its events. Other members see it too, unless your identity has a name.  [default: node]",
+    "Name of the node in its events. Other members see it too, unless your identity has a name.  [default: node]",
+    read=_node_name,
 )
-@click.option("--fresh", is_flag=True, help="Start a new run, even if there is one to resume.")
-@data_dir
+@flag("--fresh", "Start a new run, even if there is one to resume.")
+@options.data_dir
 @upload
-@run_dir
-@as_json
-@click.option(
-    "--detach", is_flag=True, help="Run in the background. The command returns once the node has started or failed."
-)
-@click.option(
-    "--detached", type=int, hidden=True, help="Internal: file descriptor on which to report the start, or -1 for none."
-)
-@click.option("--follow", is_flag=True, hidden=True, help="Internal: events go to stdout; stops when stdin closes.")
-@click.option(
-    "--wait-for-others", is_flag=True, hidden=True, help="Internal: wait for a line on stdin before training."
-)
+@options.run_dir
+@options.as_json
+@flag("--detach", "Run in the background. The command returns once the node has started or failed.")
+@option("--detached", "Internal: file descriptor on which to report the start, or -1 for none.", type=int, hidden=True)
+@flag("--follow", "Internal: events go to stdout; stops when stdin closes.", hidden=True)
+@flag("--wait-for-others", "Internal: wait for a line on stdin before training.", name="waits_for_others", hidden=True)
 def node(
     spec: Path | None,
     ticket: str,
     listen: str | None,
-    advertise: str,
-    open_port: bool | None,
-    meet: tuple[str, ...],
-    shard: int | None,
-    key_file: Path | None,
-    secret_file: Path | None,
     stay: bool,
     classes: str,
     time: str,
@@ -170,13 +110,11 @@ def node(
     name: str | None,
     fresh: bool,
     data_dir: str,
-    upload: str,
     run_dir: Path | None,
-    as_json: bool,
     detach: bool,
     detached: int | None,
     follow: bool,
-    wait_for_others: bool,
+    **passed_on: Any,  # options that are fields of NodeOptions as they are
 ) -> None:
     """Start a node in a new swarm, or join an existing one.
 
@@ -192,7 +130,6 @@ def node(
 
     Example, for days on an unattended machine: gossip node experiment.toml --detach
     """
-    from gossip.data.sources.opening import is_own_data
     from gossip.spec import is_known
     from gossip.spec.private_data import budget_of, no_private_method
     from gossip.ui.console import NodeConsole
@@ -203,13 +140,14 @@ def node(
     if ticket == "-":
         # With --follow only one line is read: the launcher keeps the pipe open, and closes it to end this node.
         ticket = (sys.stdin.readline(8192) if follow else sys.stdin.read(8192)).strip()
-    if not ticket and click.get_current_context().get_parameter_source("ticket") == ParameterSource.COMMANDLINE:
+    if not ticket and is_given("ticket"):
         raise click.UsageError("--join: the ticket is empty; gossip ticket RUN prints one, on a machine of the swarm")
-    if secret_file and key_file and not ticket:
+    if passed_on["secret_file"] and passed_on["key_file"] and not ticket:
         raise click.UsageError("--key: the first node takes its key from the --secret file; leave out --key")
-    if (listen or "").strip().lower() == "none" and (open_port or meet not in ((), ("none",))):
+    wants_way_in = passed_on["open_port"] or passed_on["meet"] not in ((), ("none",))
+    if wants_way_in and (listen or "").strip().lower() == "none":
         raise click.UsageError("--meet and --open-port need a node that listens; leave out --listen none")
-    brought = spec if spec and not is_known(spec) and is_own_data(spec) else None
+    brought = spec if spec and experiments.is_data(spec) else None
     if (classes or time) and (ticket or not brought):
         raise click.UsageError("--classes and --time go with DATA that begins a swarm: gossip node DATA --classes a,b")
     if brought and not ticket and not fresh:
@@ -233,7 +171,7 @@ def node(
         experiment, data_dir = experiments.ready(experiment.on_this_machine(data_dir=data_dir)), ""
     context = click.get_current_context()
     if detach:
-        background.start(background.words_of(context), ticket, as_json)
+        background.start(background.words_of(context), ticket, wants_json())
         return
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped
@@ -245,22 +183,14 @@ def node(
         experiment = own.begin(brought, classes, time, label, backbone, budget)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
-    options = NodeOptions(
+    node_options = NodeOptions(
         listen=listen or "",
-        advertise=advertise,
-        meet=meet,
-        open_port=open_port,
         ticket=ticket,
-        shard=shard,
         data_dir=data_dir,
-        upload=upload,
-        key_file=key_file,
-        secret_file=secret_file,
         run_dir=run_dir,
         name=name or "",
         fresh=fresh,
         follow=follow,
-        waits_for_others=wait_for_others,
         on_home=getattr(console, "move_in", lambda run: None),
         on_notice=getattr(console, "on_notice", lambda line: None),
         own=bring,
@@ -272,10 +202,11 @@ def node(
         label=label,
         cleared=background.cleared(context),
         anew=background.command_for_new_run(context),
+        **passed_on,
     )
     try:
         with console:
-            result = run_node(experiment, options, console)
+            result = run_node(experiment, node_options, console)
     except RunIsFinishedError as error:
         if not stay:
             raise
@@ -283,36 +214,31 @@ def node(
         wait_to_be_stopped()
     if not follow:
         _print_whereabouts(result["run"])
-    _print_json(result, as_json)
+    print_json(result)
     if stay and result["outcome"] in COMPLETED:
         wait_to_be_stopped()
 
 
 @cli.command()
-@click.argument("spec", metavar="SPEC|DATA", type=click.Path(path_type=Path))
-@click.option("--nodes", default=4, show_default=True, type=click.IntRange(1, 256), help="Number of nodes.")
-@click.option("--host", default="127.0.0.1", show_default=True, help="Address that the nodes listen on and advertise.")
-@click.option(
+@click.argument("spec", metavar="SPEC|DATA", type=PATH)
+@option("--nodes", "Number of nodes.", default=4, type=click.IntRange(1, 256))
+@option("--host", "Address that the nodes listen on and advertise.", default="127.0.0.1")
+@option(
     "--alone-steps",
+    "After the run, also train on each shard alone, for comparison: for as many steps as the "
+    "shard's node took, but at most this many. 0 skips this.",
     default=1000,
-    show_default=True,
     type=click.IntRange(min=0),
-    help=(
-        "After the run, also train on each shard alone, for comparison: for as many steps as the "
-        "shard's node took, but at most this many. 0 skips this."
-    ),
 )
 @data.label
 @data.backbone
-@click.option("--init", default="", metavar="RUN|MODEL", help="With DATA: start from this trained model.")
-@own.epsilon
-@own.delta
-@own.total_epsilon
-@sample
-@data_dir
+@text_option("--init RUN|MODEL", "With DATA: start from this trained model.")
+@own.privacy
+@options.sample
+@options.data_dir
 @upload
-@run_dir
-@as_json
+@options.run_dir
+@options.as_json
 def train(
     spec: Path,
     label: str,
@@ -328,7 +254,6 @@ def train(
     data_dir: str,
     upload: str,
     run_dir: Path | None,
-    as_json: bool,
 ) -> None:
     """Train a model with several nodes on this machine.
 
@@ -343,13 +268,11 @@ def train(
     without progress on the held-out samples.
     """
     from gossip.data.sources.account import account_in
-    from gossip.data.sources.opening import is_own_data
     from gossip.deploy.local import Launcher
-    from gossip.spec import is_known
     from gossip.spec.own_data import is_prepared
     from gossip.spec.private_data import budget_of, no_private_method
 
-    budget, is_data = budget_of(epsilon, delta, total_epsilon), not is_known(spec) and is_own_data(spec)
+    budget, is_data = budget_of(epsilon, delta, total_epsilon), experiments.is_data(spec)
     if budget and (init or not is_data):
         raise no_private_method("a model from --init" if is_data else NO_DATA)
     if is_data:
@@ -364,15 +287,13 @@ def train(
         experiment = experiments.read(spec, backbone, changes)
     experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir, upload=upload))
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
-    result = launcher.run(alone_steps=alone_steps) | account_in(Path(experiment.data.recipe).parent).as_json()
-    _print_json(result, as_json)
-    _refuse_failures(result)
+    _report(launcher.run(alone_steps=alone_steps) | account_in(Path(experiment.data.recipe).parent).as_json())
 
 
 @cli.command()
-@run_dir
-@as_json
-def demo(run_dir: Path | None, as_json: bool) -> None:
+@options.run_dir
+@options.as_json
+def demo(run_dir: Path | None) -> None:
     """Run a small demo swarm for a minute or two.
 
     Four nodes start with images of three digits each. Two more join, one is killed and one leaves. Together, the
@@ -380,27 +301,22 @@ def demo(run_dir: Path | None, as_json: bool) -> None:
     """
     from gossip.commands.demo import run_demo
 
-    result = run_demo(run_dir)
-    _print_json(result, as_json)
-    _refuse_failures(result)
+    _report(run_demo(run_dir))
 
 
 @cli.command(name="eval")
 @click.argument("run", metavar="RUN|MODEL.safetensors")
-@click.option(
-    "--recipe",
-    default="",
-    help="Another data set to evaluate on: a recipe's name or .toml file.  [default: the one it was trained on]",
+@text_option(
+    "--recipe", "Another data set to evaluate on: a recipe's name or .toml file.  [default: the one it was trained on]"
 )
-@click.option(
-    "--mistakes",
-    metavar="FILE",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Write the surest mistakes to a picture (FILE.png), or all mistakes to a list (FILE.csv).",
+@option(
+    "--mistakes FILE",
+    "Write the surest mistakes to a picture (FILE.png), or all mistakes to a list (FILE.csv).",
+    type=FILE,
 )
-@data_dir
-@as_json
-def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_json: bool) -> None:
+@options.data_dir
+@options.as_json
+def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str) -> None:
     """Evaluate a model on held-out samples.
 
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
@@ -410,23 +326,21 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str, as_jso
     """
     from gossip.commands.evaluate import evaluate_run
 
-    _print_json(evaluate_run(run, data_dir, recipe, mistakes), as_json)
+    print_json(evaluate_run(run, data_dir, recipe, mistakes))
 
 
 @cli.command()
 @click.argument("run", metavar="RUN|MODEL.safetensors")
-@click.argument("image", metavar="IMAGE|FOLDER|TABLE", type=click.Path(path_type=Path))
-@click.argument("more", metavar="[IMAGE|FOLDER]...", nargs=-1, type=click.Path(path_type=Path))
-@click.option("--out", type=click.Path(path_type=Path), help="Write the classes of all images or rows to a CSV file.")
-@click.option(
+@click.argument("image", metavar="IMAGE|FOLDER|TABLE", type=PATH)
+@click.argument("more", metavar="[IMAGE|FOLDER]...", nargs=-1, type=PATH)
+@option("--out", "Write the classes of all images or rows to a CSV file.", type=PATH)
+@option(
     "--invert/--no-invert",
+    "Swap dark and bright first.  [default: only for dark digits, if the model was trained on light ones]",
     default=None,
-    help="Swap dark and bright first.  [default: only for dark digits, if the model was trained on light ones]",
 )
-@as_json
-def predict(
-    run: str, image: Path, more: tuple[Path, ...], out: Path | None, invert: bool | None, as_json: bool
-) -> None:
+@options.as_json
+def predict(run: str, image: Path, more: tuple[Path, ...], out: Path | None, invert: bool | None) -> None:
     """Classify pictures, or the rows of a table, with a trained model.
 
     IMAGE is a picture of any size. Prints the most likely classes; for several pictures, a folder of them or a table of
@@ -437,50 +351,16 @@ def predict(
     from gossip.commands.predict_many import are_many, predict_many
 
     if out is not None or more or are_many(image):
-        _print_json(predict_many(run, image, out, invert, more), as_json)
+        print_json(predict_many(run, image, out, invert, more))
     else:
-        _print_json(predict_image(run, image, invert), as_json)
+        print_json(predict_image(run, image, invert))
 
 
-for command in (
-    owner.pause,
-    owner.resume,
-    owner.stop,
-    owner.set_,
-    owner.ban,
-    rollback.rollback,
-    owner.owner_key,
-    status.status,
-    tickets.ticket,
-    audit.audit,
-    thanks.thanks,
-    identity.identity,
-    plan.plan,
-    simulate.simulate,
-    data.data,
-    lr_find.lr_find,
-    sweep.sweep,
-    doctor.doctor,
-    deploy.deploy,
-    unit.unit,
-    volunteer.volunteer,
-    export.export,
-    warmup.warmup,
-    board.board,
-    publish.publish,
-    directory.directory,
-    meeting.meet,
-    queue.queue,
-    log.log,
-):
+for command in (owner.pause, owner.resume, owner.stop, owner.set_, owner.ban, owner.owner_key):
     cli.add_command(command)
-
-
-def _print_json(result: dict[str, Any], wanted: bool) -> None:
-    from gossip.observe import strict_json
-
-    if wanted:
-        click.echo(strict_json(result))
+# Every other command is the function NAME in commands/NAME.py.
+for name in [name.replace("-", "_") for names in SECTIONS.values() for name in names if name not in cli.commands]:
+    cli.add_command(getattr(import_module(f"gossip.commands.{name}"), name))
 
 
 def _print_whereabouts(run: str) -> None:
@@ -493,8 +373,9 @@ def _print_whereabouts(run: str) -> None:
         click.echo(f"model    {model}\nlook at it with\n  gossip eval {shell.quote(run)}")
 
 
-def _refuse_failures(result: dict[str, Any]) -> None:
-    """Raises GossipError where a node failed by itself, even if all others finished."""
+def _report(result: dict[str, Any]) -> None:
+    """Print a swarm's result for --json. Raises GossipError where a node failed by itself, even if others finished."""
+    print_json(result)
     if failed := result["failed"]:
         raise GossipError(
             f"{len(failed)} of {len(result['nodes'])} nodes failed: {', '.join(failed)}; more in {result['run']}/nodes/"

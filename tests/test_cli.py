@@ -17,6 +17,8 @@ from gossip import cli
 from gossip.__main__ import main
 from gossip.commands.background import words_of
 from gossip.commands.evaluate import _print_confusion
+from gossip.commands.options import as_json
+from gossip.commands.output import print_json
 from gossip.commands.sections import SECTIONS
 from gossip.deploy.local import Launcher
 from gossip.errors import GossipError
@@ -47,11 +49,15 @@ def test_a_ticket_without_its_option_is_told_from_an_experiment() -> None:
     assert "gossip node --join TICKET" in error and ticket not in error
 
 
-def test_the_json_is_read_by_everybody(capsys: pytest.CaptureFixture[str]) -> None:
-    cli._print_json({"loss": math.nan, "gap": [math.inf]}, True)
-    assert json.loads(capsys.readouterr().out, parse_constant=pytest.fail) == {"loss": None, "gap": [None]}
-    cli._print_json({}, False)
-    assert not capsys.readouterr().out
+def test_the_json_is_read_by_everybody() -> None:
+    @click.command()
+    @as_json
+    def command() -> None:
+        print_json({"loss": math.nan, "gap": [math.inf]})
+
+    printed = CliRunner().invoke(command, ["--json"]).output
+    assert json.loads(printed, parse_constant=pytest.fail) == {"loss": None, "gap": [None]}
+    assert not CliRunner().invoke(command, catch_exceptions=False).output
 
 
 def played(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, failed: list[str]) -> Result:

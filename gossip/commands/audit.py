@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.commands.options import as_json, data_dir
+from gossip.commands.output import print_json
 from gossip.errors import SpecError
+from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.live.auditor import Auditor
@@ -30,9 +33,9 @@ SAID = {
 @click.command()
 @click.argument("where", metavar="RUN|HOST:PORT|TICKET")
 @click.argument("member", metavar="[NAME|KEY]", default="")
-@click.option("--data-dir", default="", help="Folder that holds the data files.")
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
-def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
+@data_dir
+@as_json
+def audit(where: str, member: str, data_dir: str) -> None:
     """Check whether members really train.
 
     KEY is a member's key, as `gossip status` shows it; NAME is a node of the folder RUN, such as n0. Without either,
@@ -47,7 +50,6 @@ def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
     from gossip.live.auditor import Auditor
     from gossip.live.find_swarm import find_swarm
     from gossip.live.status import names_in
-    from gossip.observe import strict_json
     from gossip.thanks.audits import note_audits
 
     found = find_swarm(where)
@@ -74,8 +76,7 @@ def audit(where: str, member: str, data_dir: str, as_json: bool) -> None:
             note_audits(found.run.path, results)
         except SpecError as error:  # such as a folder of another user's: what was found is worth as much
             click.echo(f"gossip: {error}", err=True)
-    if as_json:
-        click.echo(strict_json({"members": results}))
+    print_json({"members": results})
     if bad := [result["name"] for result in results if result["verdict"] == "unsound"]:
         click.echo(f"gossip: not the work that they claim: {', '.join(bad)}", err=True)
         sys.exit(1)
@@ -133,8 +134,6 @@ def _audited(client: Auditor, judge: Judge, seen: Seen) -> dict[str, Any]:
 
 
 def _say(result: dict[str, Any], width: int) -> None:
-    from gossip.ui.console import printable
-
     mark, colour = SAID[result["verdict"]]
     why = result["why"]
     if not why:

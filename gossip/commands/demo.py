@@ -6,13 +6,12 @@ the first node is killed, and another leaves in order. The four that remain hold
 
 from __future__ import annotations
 
-import tempfile
 from pathlib import Path
 from typing import Any
 
 from gossip.deploy.local import Launcher
 from gossip.platforms import shell
-from gossip.spec import load
+from gossip.spec import parse
 
 SPEC = """\
 name = "demo"
@@ -41,11 +40,7 @@ ALONE_STEPS = 500  # to train each shard alone, for comparison
 
 def run_demo(run_dir: Path | None) -> dict[str, Any]:
     """Run the demo. Returns the same result as `gossip train`."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "demo.toml"
-        path.write_text(SPEC, encoding="utf-8")
-        experiment = load(path)
-    launcher = Launcher(experiment, nodes=4, run_dir=run_dir)
+    launcher = Launcher(parse(SPEC, Path("demo.toml")), nodes=4, run_dir=run_dir)
     launcher.latecomers = 2
     note = launcher.console.note
 

@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from rich.console import Console
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from gossip.commands.held_out import HeldOut, held_out_for
+from gossip.commands.output import say
 from gossip.commands.predict_many import write_csv
 from gossip.errors import SpecError, writing_to
 from gossip.platforms import shell
@@ -51,8 +52,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         if mistakes.suffix.lower() not in PICTURES:
             raise SpecError(f"{mistakes}: expected a name that ends in {PICTURES[0]} or {LIST}")
     held_out = held_out_for(trained, name, data_dir, recipe_name)
-    for line in held_out.notes:
-        print(printable(line))
+    say(*held_out.notes)
     dataset, labels, classes = held_out.dataset, held_out.dataset.test_labels, trained.classes
     found = examine(trained, dataset, labels, most=len(labels) if is_list else MISTAKES_MAX)
     _print_confusion(found.confusion, classes)
@@ -65,8 +65,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         print(f"wrote    {mistakes}")
     counts = zip(found.confusion.diagonal().tolist(), found.confusion.sum(axis=1).tolist(), strict=True)
     report = class_report(dict(zip(classes, counts, strict=True)))
-    for line in class_lines(report):
-        print(printable(line))
+    say(*class_lines(report))
     print(f"accuracy {found.accuracy:.2%}, loss {found.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
@@ -95,8 +94,7 @@ def predict_image(name: str, image: Path, invert: bool | None = None) -> dict[st
     ranked = sorted(probabilities.items(), key=lambda item: -item[1])
     for label, probability in ranked[:3]:
         print(f"{probability:6.1%}  {printable(label)}")
-    if note:
-        print(note)
+    say(note)
     return {
         "run": str(trained.path),
         "image": str(image),
@@ -150,8 +148,7 @@ def _print_confusion(confusion: np.ndarray, classes: tuple[str, ...]) -> None:
     table.add_column("", style="bold", no_wrap=True)
     for name in (*classes, "right"):
         table.add_column(Text(printable(name)), justify="right", no_wrap=True)
-    for label, name in enumerate(classes):
-        row = confusion[label]
+    for label, (name, row) in enumerate(zip(classes, confusion, strict=True)):
         cells = [
             Text(f"{count}" if count or label == predicted else "·", style="green" if label == predicted else "")
             for predicted, count in enumerate(row)
@@ -159,15 +156,10 @@ def _print_confusion(confusion: np.ndarray, classes: tuple[str, ...]) -> None:
         table.add_row(Text(printable(name)), *cells, _right(row, label))
     if console.measure(table, options=console.options.update(max_width=10_000)).maximum > console.width:
         table = Table("", "right", "taken for", pad_edge=False)
-        for label, name in enumerate(classes):
-            row = confusion[label]
-            taken = [
-                predicted for predicted in np.argsort(-row, kind="stable") if predicted != label and row[predicted]
-            ]
-            mistakes = ", ".join(
-                f"{printable(classes[predicted])} ({row[predicted]})" for predicted in taken[:MISTAKES_SHOWN]
-            )
-            table.add_row(Text(printable(name)), _right(row, label), Text(mistakes))
+        for label, (name, row) in enumerate(zip(classes, confusion, strict=True)):
+            taken = [other for other in np.argsort(-row, kind="stable") if other != label and row[other]]
+            mistakes = ", ".join(f"{classes[other]} ({row[other]})" for other in taken[:MISTAKES_SHOWN])
+            table.add_row(Text(printable(name)), _right(row, label), Text(printable(mistakes)))
     console.print(table)
 
 
@@ -175,10 +167,9 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
     """Print the held-out samples that the model gets wrong with the highest probability."""
     if not mistakes:
         return
-    table = Table(title="surest mistakes", title_justify="left", pad_edge=False)
-    for head in ("sample", "class", "taken for"):
-        table.add_column(head, overflow="fold")
-    table.add_column("sure", justify="right", no_wrap=True)
+    words = [Column(head, overflow="fold") for head in ("sample", "class", "taken for")]
+    sure = Column("sure", justify="right", no_wrap=True)
+    table = Table(*words, sure, title="surest mistakes", title_justify="left", pad_edge=False)
     if any(mistake.values for mistake in mistakes):
         table.add_column("misled by", overflow="fold")
     for mistake in mistakes[:SUREST_SHOWN]:
@@ -202,8 +193,7 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
     """Draw the surest mistakes, with what they are and what the model takes them for. Raises SpecError."""
     shown = mistakes[:PICTURES_SHOWN]
     names, legend = legible(classes)
-    if legend:
-        print(printable(legend))
+    say(legend)
     captions = [
         (names[each.label], f"taken for {names[each.answer]}", f"{each.probability:.1%} sure", each.title)
         for each in shown

@@ -10,9 +10,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands import data
+from gossip.commands.output import progress
 
 if TYPE_CHECKING:
     from gossip.spec import Experiment
+
+
+def is_data(spec: Path) -> bool:
+    """Whether the argument names data of one's own, and no experiment."""
+    from gossip.data.sources.opening import is_own_data
+    from gossip.spec import is_known
+
+    return not is_known(spec) and is_own_data(spec)
 
 
 def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
@@ -30,16 +39,13 @@ def current(experiment: Experiment) -> Experiment:
 
     if lacks_origin(experiment):
         click.echo("this file names a prepared copy of the data; if they have changed: gossip train DATA", err=True)
-    with data.preparing() as report:
+    with progress() as report:
         return with_current_data(experiment, partial(click.echo, err=True), report)
 
 
 def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str, Any] = {}) -> Experiment:
     """As `read`; for data of one's own, the experiment that `gossip train` suggests. Raises GossipError."""
-    from gossip.data.sources.opening import is_own_data
-    from gossip.spec import is_known
-
-    if not is_known(spec) and is_own_data(spec):
+    if is_data(spec):
         return data.suggest_experiment(spec, nodes, "", "", changes, backbone)
     return read(spec, backbone, changes)
 
@@ -50,5 +56,5 @@ def ready(experiment: Experiment) -> Experiment:
         return experiment
     from gossip.spec.features import with_features
 
-    with data.preparing() as report:
+    with progress() as report:
         return with_features(experiment, partial(click.echo, err=True), report)

@@ -7,15 +7,17 @@ from pathlib import Path
 
 import click
 
+from gossip.commands.options import FILE, as_json, flag
+from gossip.commands.output import print_json
 from gossip.errors import SpecError
 
 
 @click.command()
 @click.argument("model", metavar="RUN|MODEL.safetensors")
-@click.argument("out", type=click.Path(path_type=Path, dir_okay=False), metavar="OUT.onnx")
-@click.option("--onnx", "is_onnx", is_flag=True, required=True, help="Write an ONNX file, the only format so far.")
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
-def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
+@click.argument("out", type=FILE, metavar="OUT.onnx")
+@flag("--onnx", "Write an ONNX file, the only format so far.", name="is_onnx", required=True)
+@as_json
+def export(model: str, out: Path, is_onnx: bool) -> None:
     """Export a model as an ONNX file.
 
     The input "images" is uint8[n, height, width, channels], with pixels from 0 to 255, which the model normalises
@@ -32,7 +34,6 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     Example: gossip export --onnx runs/mnist-mlp mnist.onnx
     """
     from gossip.models.onnx import input_of, save_onnx
-    from gossip.observe import strict_json
     from gossip.runs.trained_model import open_model
 
     if out.exists() and out.suffix != ".onnx":  # it may be the model itself
@@ -48,5 +49,4 @@ def export(model: str, out: Path, is_onnx: bool, as_json: bool) -> None:
     if found.backbone:
         click.echo(f"backbone {found.backbone}, included in the file")
         click.echo(f"input    {result['preprocessing']}")
-    if as_json:
-        click.echo(strict_json(result))
+    print_json(result)

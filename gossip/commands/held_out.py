@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip.commands.data import preparing
+from gossip.commands.output import progress
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.recognising import is_table
 from gossip.data.store import Dataset, load_dataset
@@ -40,7 +40,7 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
     recipe, given = find_recipe(recipe_name) if recipe_name else trained.recipe, Path(data_dir).expanduser()
     is_of_members = recipe is not None and recipe.is_own
     if trained.backbone and data_dir and not recipe_name and are_new_photos(given, recipe):
-        with preparing("computing features") as report:
+        with progress("computing features") as report:
             dataset, previews, notes = held_out_photos(given, trained, report)
         return HeldOut(dataset, notes, previews)
     if recipe is None:
@@ -57,7 +57,7 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
         dataset = load_dataset(recipe, folder, parts=("test",))
         found = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
     if trained.backbone and not recipe.backbone:
-        with preparing("computing features") as report:
+        with progress("computing features") as report:
             dataset, previews = with_features(found.dataset, trained, report)
         found = replace(found, dataset=dataset, previews=previews)
     labels = _by_name(found.dataset.test_labels, recipe, trained)
@@ -66,7 +66,7 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
 
 def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
     """Anybody's data, for the model of a swarm whose members each have their own."""
-    with preparing() as report:
+    with progress() as report:
         prepared = in_form(Own(data=given, report=report), recipe)
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))

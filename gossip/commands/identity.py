@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.commands.options import flag, option
 from gossip.errors import SpecError
+from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.identity.person import Person
 
 
 @click.command()
-@click.option("--name", help='Name that other members see, such as "Anna"; "" for none.')
-@click.option("--restore", "restores", is_flag=True, help="Ask for a phrase, and restore its identity on this machine.")
+@option("--name", 'Name that other members see, such as "Anna"; "" for none.')
+@flag("--restore", "Ask for a phrase, and restore its identity on this machine.", name="restores")
 def identity(name: str | None, restores: bool) -> None:
     """Show the phrase that recovers your keys.
 
@@ -29,7 +31,6 @@ def identity(name: str | None, restores: bool) -> None:
     Example: gossip identity --name "Anna"
     """
     from gossip.identity.person import Person, identity_file, read_person
-    from gossip.ui.streams import printable
 
     before = read_person()
     person = _restored(before) if restores else before or Person.new()

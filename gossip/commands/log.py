@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
+
+from gossip.commands.options import option, text_option
 
 
 @click.command(name="log")
 @click.argument("run")
-@click.option(
-    "--to", required=True, type=click.Choice(["tensorboard", "mlflow", "wandb"]), help="Program to copy the run to."
-)
-@click.option(
-    "--place",
-    default="",
-    metavar="FOLDER|URI",
-    help="Folder or tracking URI to write to.  [default: the program's own]",
-)
+@option("--to", "Program to copy the run to.", required=True, type=click.Choice(["tensorboard", "mlflow", "wandb"]))
+@text_option("--place FOLDER|URI", "Folder or tracking URI to write to.  [default: the program's own]")
 def log(run: str, to: str, place: str) -> None:
     """Copy a run's curves to TensorBoard, MLflow or W&B.
 
@@ -28,5 +21,4 @@ def log(run: str, to: str, place: str) -> None:
     from gossip.apps.board.bridges import send
     from gossip.runs import RunFolder
 
-    path = RunFolder.open(run).path
-    click.echo(send(Path(path).absolute(), to, place))
+    click.echo(send(RunFolder.open(run).path.absolute(), to, place))

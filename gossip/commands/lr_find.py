@@ -2,51 +2,39 @@
 
 from __future__ import annotations
 
-import contextlib
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import click
 
 from gossip.commands import data, experiments
-from gossip.commands.options import sample, warm_up
-from gossip.errors import GossipError
-
-LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal for a bar
+from gossip.commands.options import FILE, PATH, as_json, data_dir, option, sample, warm_up
+from gossip.commands.output import print_json, progress
+from gossip.errors import GossipError, writing_to
 
 
 @click.command(name="lr-find")
-@click.argument("spec", type=click.Path(path_type=Path))
+@click.argument("spec", type=PATH)
 @data.backbone
 @sample
-@click.option(
+@option(
     "--from",
-    "lowest",
+    "Learning rate of the first step.",
+    name="lowest",
     default=1e-5,
-    show_default=True,
     type=click.FloatRange(min=0, min_open=True),
-    help="Learning rate of the first step.",
 )
-@click.option(
+@option(
     "--to",
-    "highest",
+    "Learning rate of the last step, unless the loss diverges earlier.",
+    name="highest",
     default=10.0,
-    show_default=True,
     type=click.FloatRange(0, 100, min_open=True),
-    help="Learning rate of the last step, unless the loss diverges earlier.",
 )
-@click.option(
-    "--steps", default=300, show_default=True, type=click.IntRange(20, 100_000), help="Number of steps, one batch each."
-)
-@click.option(
-    "--picture",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="File for the plot.  [default: runs/NAME-lr-find.svg]",
-)
-@click.option("--data-dir", default="", help="Folder that holds the data files.")
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
+@option("--steps", "Number of steps, one batch each.", default=300, type=click.IntRange(20, 100_000))
+@option("--picture", "File for the plot.  [default: runs/NAME-lr-find.svg]", type=FILE)
+@data_dir
+@as_json
 def lr_find(
     spec: Path,
     backbone: str,
@@ -56,7 +44,6 @@ def lr_find(
     steps: int,
     picture: Path | None,
     data_dir: str,
-    as_json: bool,
 ) -> None:
     """Suggest a learning rate for an experiment.
 
@@ -67,7 +54,7 @@ def lr_find(
     Example: gossip lr-find experiment.toml --sample 10%
     """
     from gossip.data.store import load_dataset
-    from gossip.observe import strict_json, write_atomically
+    from gossip.observe import write_atomically
     from gossip.training.building import all_of_the_sample, lone_trainer
     from gossip.training.range_test import growing_rates, range_test, suggest
     from gossip.ui.learning_rate_plot import rate_picture
@@ -82,69 +69,31 @@ def lr_find(
     click.echo(f"{experiment.name}: {len(indices):,} training samples, batches of {experiment.train.batch_first}")
     warm_up("lr-find")
     trainer = lone_trainer(experiment, dataset, indices)
-    with _progress(rates) as on_step:
-        curve = range_test(trainer, rates, on_step)
+    with progress("steps") as report:
+        curve = range_test(
+            trainer, rates, lambda done, loss: report(done, steps, f"rate {rates[done - 1]:.2g}, loss {loss:.3f}")
+        )
     found = suggest(curve)
     title = experiment.name + (f": learning rate {found.rate:.2g}" if found.rate else ": no learning rate found")
-    drawing = rate_picture(
-        curve.rates.tolist(),
-        curve.losses.tolist(),
-        curve.smoothed.tolist(),
-        title,
-        found.reason,
-        suggested=found.rate,
-        diverged_at=curve.diverged_at,
+    points = {"rates": curve.rates.tolist(), "losses": curve.losses.tolist(), "smoothed": curve.smoothed.tolist()}
+    plot = rate_picture(
+        **points, title=title, subtitle=found.reason, suggested=found.rate, diverged_at=curve.diverged_at
     )
-    try:
-        write_atomically(picture, drawing.encode())
-    except OSError as error:
-        raise GossipError(f"{picture}: cannot be written ({error.strerror}); choose another --picture") from error
+    with writing_to(picture, "choose another --picture"):
+        write_atomically(picture, plot.encode())
     click.echo(f"picture  {picture}")
     if found.rate is None:
         raise GossipError(f"{spec}: {found.reason}")
     click.echo(f"learning_rate = {found.rate:.2g}   # {found.reason}")
     click.echo('scaling = "members"   # that rate is for one node; a swarm raises it by itself')
-    if as_json:
-        click.echo(
-            strict_json(
-                {
-                    "learning_rate": found.rate,
-                    "scaling": "members",
-                    "reason": found.reason,
-                    "steepest": found.steepest,
-                    "diverged_at": curve.diverged_at,
-                    "samples": len(indices),
-                    "steps": len(curve.rates),
-                    "picture": str(picture),
-                    "rates": curve.rates.tolist(),
-                    "losses": curve.losses.tolist(),
-                    "smoothed": curve.smoothed.tolist(),
-                }
-            )
-        )
-
-
-@contextlib.contextmanager
-def _progress(rates: list[float]) -> Iterator[Callable[[int, float], None]]:
-    """Show progress on standard error: a bar on a terminal, else a line every LINE_EVERY_S.
-
-    Yields the function to call after each step, with the number of steps done and the loss.
-    """
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn
-
-    console = Console(stderr=True, highlight=False)
-    line_at = time.perf_counter() + LINE_EVERY_S
-    columns = (TextColumn("step {task.completed} of {task.total}"), BarColumn(), TextColumn("{task.description}"))
-    with Progress(*columns, console=console, transient=True, disable=not console.is_interactive) as bar:
-        task = bar.add_task("", total=len(rates))
-
-        def on_step(done: int, loss: float) -> None:
-            nonlocal line_at
-            said = f"rate {rates[done - 1]:.2g}, loss {loss:.3f}"
-            bar.update(task, completed=done, description=said)
-            if not console.is_interactive and time.perf_counter() >= line_at:
-                line_at = time.perf_counter() + LINE_EVERY_S
-                console.print(f"step {done} of {len(rates)}: {said}")
-
-        yield on_step
+    result = {
+        "learning_rate": found.rate,
+        "scaling": "members",
+        "reason": found.reason,
+        "steepest": found.steepest,
+        "diverged_at": curve.diverged_at,
+        "samples": len(indices),
+        "steps": len(curve.rates),
+        "picture": str(picture),
+    }
+    print_json(result | points)

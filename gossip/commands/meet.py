@@ -6,10 +6,11 @@ import contextlib
 import signal
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.commands.options import bytes_per_s, option, text_option
 from gossip.errors import SpecError
 from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
 
@@ -17,19 +18,15 @@ if TYPE_CHECKING:
     from gossip.net.meeting.server import MeetingPoint
 
 REPORT_EVERY_S = 60.0  # if a counter has changed
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
-def _amount(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
-    if text is None:
-        return None
-    from gossip.spec.units import bytes_of, bytes_per_s_of
+def _daily_bytes(text: str) -> float:
+    from gossip.spec.units import bytes_of
 
-    is_rate = option.name == "relay_rate"
     try:
-        return bytes_per_s_of(text) if is_rate else 0.0 if text.strip() == "0" else bytes_of(text)
+        return 0.0 if text.strip() == "0" else bytes_of(text)
     except SpecError as error:
-        raise click.BadParameter(f"{error}{'' if is_rate else '; or 0 for no relay'}") from error
+        raise SpecError(f"{error}; or 0 for no relay") from error
 
 
 def _rate_text(bytes_per_s: float) -> str:
@@ -41,29 +38,25 @@ def _size_text(size: float) -> str:
     return f"{round(size / unit, 1):g} {name}"
 
 
-def relay_options(command: Command) -> Command:
+def relay_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Adds the relay's caps. The command gets `relay_rate` (bytes a second) and `relay_per_day` (bytes), or None."""
-    rate = click.option(
-        "--relay-rate",
-        metavar="RATE",
-        callback=_amount,
-        help=f"Cap of each relayed link, in each direction.  [default: {_rate_text(DEFAULTS.relay_bytes_per_s)}]",
+    rate = option(
+        "--relay-rate RATE",
+        f"Cap of each relayed link, in each direction.  [default: {_rate_text(DEFAULTS.relay_bytes_per_s)}]",
+        read=bytes_per_s,
     )
-    per_day = click.option(
-        "--relay-per-day",
-        metavar="SIZE",
-        callback=_amount,
-        help="Cap of all relayed links together, in 24 hours; 0 for no relay.  "
+    per_day = option(
+        "--relay-per-day SIZE",
+        "Cap of all relayed links together, in 24 hours; 0 for no relay.  "
         f"[default: {_size_text(DEFAULTS.relay_bytes_per_day)}]",
+        read=_daily_bytes,
     )
     return rate(per_day(command))
 
 
 @click.command()
-@click.option(
-    "--port", default=7701, show_default=True, type=click.IntRange(0, 65535), help="TCP port to listen on; 0 for any."
-)
-@click.option("--host", default="", help="Address to listen on.  [default: all, IPv4 and IPv6]")
+@option("--port", "TCP port to listen on; 0 for any.", default=7701, type=click.IntRange(0, 65535))
+@text_option("--host", "Address to listen on.  [default: all, IPv4 and IPv6]")
 @relay_options
 def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | None) -> None:
     """Run a meeting point for nodes behind routers.

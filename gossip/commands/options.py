@@ -134,25 +134,6 @@ open_port = option(
 )
 
 
-def read_with(reader: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
-    """An option's callback: reads its text with `reader`, and reports a SpecError as a wrong value of this option."""
-
-    def callback(context: click.Context, option: click.Parameter, text: str | None) -> Any:
-        try:
-            return None if text is None else reader(text)
-        except SpecError as error:
-            raise click.BadParameter(str(error)) from error
-
-    return callback
-
-
-def duration(context: click.Context, option: click.Parameter, text: str) -> float:
-    """Callback of an option that takes a time, such as "2 h": its seconds; 0 for "" where that is the default."""
-    from gossip.spec.units import seconds_of
-
-    return 0.0 if text == option.default == "" else float(read_with(seconds_of)(context, option, text))
-
-
 def listener(host: str, port: int) -> socket.socket:
     """Listens from now on, so that an address works as soon as it is printed. Raises NetworkError."""
     import socket

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands.data import ProgressLines, backbone, label, preparing
-from gossip.commands.options import read_with
+from gossip.commands.options import checked_by, fraction, option, text_option
+from gossip.commands.output import progress, progress_lines, say
 from gossip.errors import GossipError
+from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.privacy.gaussian import Budget
@@ -21,17 +22,9 @@ if TYPE_CHECKING:
     from gossip.spec.members_data import Own
 
 
-def _names(context: click.Context, option: click.Parameter, text: str) -> str:
-    if text and not all(name.strip() for name in text.split(",")):
+def _names(text: str) -> str:
+    if not all(name.strip() for name in text.split(",")):
         raise click.BadParameter(f"{text!r}: expected names with commas between, such as cat,dog,fox")
-    return text
-
-
-def _share(text: str) -> str:
-    from gossip.spec.units import share_of
-
-    if text:
-        share_of(text)
     return text
 
 
@@ -42,73 +35,51 @@ def _sides(pair: str) -> tuple[str, str]:
     return own.strip(), theirs.strip()
 
 
-def _pairs(context: click.Context, option: click.Parameter, pairs: tuple[str, ...]) -> tuple[str, ...]:
+def _pairs(pairs: tuple[str, ...]) -> tuple[str, ...]:
     for pair in pairs:
         if "=" not in pair or not _sides(pair)[0]:
             raise click.BadParameter(f"{pair!r}: expected YOURS=THEIRS, such as --as kitten=cat")
     return pairs
 
 
-classes = click.option(
-    "--classes",
-    default="",
-    metavar="NAME,...",
-    callback=_names,
-    help="With DATA that begins a swarm: classes that others will bring.  [default: only those in DATA]",
+classes = text_option(
+    "--classes NAME,...",
+    "With DATA that begins a swarm: classes that others will bring.  [default: only those in DATA]",
+    read=_names,
 )
-time = click.option(
-    "--time",
-    default="",
-    metavar="DURATION",
-    help="With DATA that begins a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
+time = text_option(
+    "--time DURATION",
+    "With DATA that begins a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
 )
-epsilon = click.option(
-    "--epsilon",
+epsilon = option(
+    "--epsilon E",
+    "With DATA: differential privacy for each photo or row, such as 8; smaller is more private.  [default: none]",
     type=float,
-    metavar="E",
-    help="With DATA: differential privacy for each photo or row, such as 8; smaller is more private.  [default: none]",
 )
-delta = click.option("--delta", type=float, metavar="D", help="With --epsilon: its delta.  [default: 1e-6]")
-total_epsilon = click.option(
-    "--total-epsilon",
+delta = option("--delta D", "With --epsilon: its delta.  [default: 1e-6]", type=float)
+total_epsilon = option(
+    "--total-epsilon E",
+    "With --epsilon: allow another release of the same data, if all releases together stay within this epsilon.",
     type=float,
-    metavar="E",
-    help="With --epsilon: allow another release of the same data, if all releases together stay within this epsilon.",
 )
-OPTIONS = (
-    classes,
-    time,
-    click.option(
-        "--as",
-        "same_as",
-        multiple=True,
-        metavar="YOURS=THEIRS",
-        callback=_pairs,
-        help='With --join and DATA: which of the swarm\'s classes one of yours is; "YOURS=" leaves it out.',
-    ),
-    click.option(
-        "--share",
-        default="",
-        metavar="PERCENT",
-        callback=read_with(_share),
-        help=(
-            'With DATA: part of your samples that goes to all members, such as "1%". With a backbone, their features '
-            "go, which can reveal what a photo shows.  [default: none]"
-        ),
-    ),
-    epsilon,
-    delta,
-    total_epsilon,
-    label,
-    backbone,
+same_as = option(
+    "--as YOURS=THEIRS",
+    'With --join and DATA: which of the swarm\'s classes one of yours is; "YOURS=" leaves it out.',
+    name="same_as",
+    multiple=True,
+    read=_pairs,
+)
+share = text_option(
+    "--share PERCENT",
+    'With DATA: part of your samples that goes to all members, such as "1%". With a backbone, their features '
+    "go, which can reveal what a photo shows.  [default: none]",
+    read=checked_by(fraction),
 )
 
 
-def options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """What `gossip node` needs to know of a member's own data."""
-    for option in reversed(OPTIONS):
-        command = option(command)
-    return command
+def privacy(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the options of differential privacy."""
+    return epsilon(delta(total_epsilon(command)))
 
 
 def names_in(classes: str) -> tuple[str, ...]:
@@ -120,8 +91,8 @@ def begin(data: Path, classes: str, time: str, column: str, wish: str = "", budg
     """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
     from gossip.spec.members_data import Own, begin_with
 
-    with preparing() as report:
-        own = Own(data=data, label=column, report=report, backbone=wish, say=click.echo, budget=budget)
+    with progress() as report:
+        own = Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget)
         return begin_with(own, names_in(classes), time)
 
 
@@ -131,11 +102,11 @@ def synthetic(data: Path, column: str, wish: str, budget: Budget) -> Path:
     from gossip.spec.members_data import Own, first_data
     from gossip.spec.private_data import guarantee_of
 
-    with preparing() as report:
-        prepared = first_data(Own(data=data, label=column, report=report, backbone=wish, say=click.echo, budget=budget))
+    with progress() as report:
+        prepared = first_data(Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget))
     guarantee = guarantee_of(prepared.recipe, prepared.folder)
     assert guarantee is not None
-    click.echo("\n".join([*account_in(guarantee.prepared.folder).lines(guarantee.prepared.odd), *guarantee.lines()]))
+    say(*account_in(guarantee.prepared.folder).lines(guarantee.prepared.odd), *guarantee.lines())
     return prepared.folder
 
 
@@ -145,7 +116,7 @@ def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, ma
 
     answers = dict(map(_sides, same_as))
     ask = _ask if may_ask and sys.stdin.isatty() else None
-    return Own(data=data, label=column, answers=answers, ask=ask, report=ProgressLines(), backbone=wish, say=click.echo)
+    return Own(data=data, label=column, answers=answers, ask=ask, report=progress_lines(), backbone=wish, say=say)
 
 
 def earlier(data: Path) -> Path | None:
@@ -164,7 +135,6 @@ def earlier(data: Path) -> Path | None:
 def _ask(label: str, near: str, classes: Sequence[str]) -> str:
     """Which of the swarm's classes a label is."""
     from gossip.data.class_names import same_class
-    from gossip.ui.console import printable
 
     shown = ", ".join(map(printable, classes[:20]))
     click.echo(f"the swarm's classes are {shown}{' ...' if len(classes) > 20 else ''}")

@@ -10,71 +10,60 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.commands.options import PATH, as_json, flag, option
+from gossip.commands.output import print_json, wants_json
 from gossip.errors import SpecError
 from gossip.platforms import shell
+from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
 
 NEW_TICKET = "Earlier tickets are no longer valid. To let others join, give them this one, which is valid for a day:"
-where = click.option(
-    "--run",
-    "where",
+where = option(
+    "--run RUN|HOST:PORT|TICKET",
+    "Swarm to control: a run's folder, a ticket, or a member's address. An address needs a run of that swarm in runs/.",
+    name="where",
     required=True,
-    metavar="RUN|HOST:PORT|TICKET",
-    help=(
-        "Swarm to control: a run's folder, a ticket, or a member's address. An address needs a run of that swarm in "
-        "runs/."
-    ),
 )
-key_file = click.option(
+key_file = option(
     "--owner-key",
-    "key_file",
-    type=click.Path(path_type=Path),
-    help="File with the owner's key.  [default: owner.key of the run or deployment]",
+    "File with the owner's key.  [default: owner.key of the run or deployment]",
+    name="key_file",
+    type=PATH,
 )
-as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
 
 
 @click.command()
 @where
 @key_file
 @as_json
-def pause(where: str, key_file: Path | None, as_json: bool) -> None:
+def pause(where: str, key_file: Path | None) -> None:
     """Pause training on every node.
 
     Paused nodes still answer each other and let others join.
     """
-    tell_swarm("pause", "", where, key_file, as_json)
+    tell_swarm("pause", "", where, key_file)
 
 
 @click.command()
 @where
 @key_file
 @as_json
-def resume(where: str, key_file: Path | None, as_json: bool) -> None:
+def resume(where: str, key_file: Path | None) -> None:
     """Resume training on every node."""
-    tell_swarm("resume", "", where, key_file, as_json)
+    tell_swarm("resume", "", where, key_file)
 
 
 @click.command()
 @click.argument("here", default="", metavar="[RUN]")
-@click.option("--run", "where", metavar="RUN|HOST:PORT|TICKET", help="End the run of this swarm, on every node.")
-@click.option("--yes", is_flag=True, help="With --run: do not ask for confirmation.")
+@option("--run RUN|HOST:PORT|TICKET", "End the run of this swarm, on every node.", name="where")
+@flag("--yes", "With --run: do not ask for confirmation.")
 @key_file
-@click.option("--kill", is_flag=True, help="Kill the node if it has not stopped after --patience.")
-@click.option(
-    "--patience",
-    "patience_s",
-    default=STOP_PATIENCE_S,
-    show_default=True,
-    metavar="SECONDS",
-    help="How long to wait for the node to stop.",
-)
+@flag("--kill", "Kill the node if it has not stopped after --patience.")
+@option("--patience SECONDS", "How long to wait for the node to stop.", name="patience_s", default=STOP_PATIENCE_S)
 @as_json
-def stop(
-    here: str, where: str | None, yes: bool, key_file: Path | None, kill: bool, patience_s: float, as_json: bool
-) -> None:
+def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: bool, patience_s: float) -> None:
     """Stop a node on this machine, or end the whole run.
 
     `gossip stop RUN` stops this machine's node of a run. It saves and leaves the swarm, and can resume later; the
@@ -86,13 +75,13 @@ def stop(
     Example: gossip stop runs/mnist-mlp
     """
     if where is None:
-        stop_here(here, patience_s, kill, as_json)
+        stop_here(here, patience_s, kill, wants_json())
     elif here:
         raise click.UsageError(
             "expected either RUN, to stop this machine's node, or --run, to end the run on the whole swarm"
         )
     else:
-        tell_swarm("stop", "", where, key_file, as_json, make_sure=not yes and _is_terminal())
+        tell_swarm("stop", "", where, key_file, confirm=not yes and is_terminal())
 
 
 @click.command(name="set")
@@ -100,17 +89,22 @@ def stop(
 @where
 @key_file
 @as_json
-def set_(setting: str, where: str, key_file: Path | None, as_json: bool) -> None:
+def set_(setting: str, where: str, key_file: Path | None) -> None:
     """Change the learning rate or the length of the run.
 
     lr is the peak learning rate. samples is the number of samples that the whole swarm trains on.
 
     Example: gossip set lr=0.01 --run runs/mnist-mlp
     """
+    tell_swarm(*parse_setting(setting), where, key_file)
+
+
+def parse_setting(setting: str) -> tuple[str, str]:
+    """The owner's command and its value, from "lr=0.01". Raises SpecError."""
     name, equals, value = setting.partition("=")
     if not equals or name not in ("lr", "samples"):
         raise SpecError(f"{setting}: expected lr=NUMBER or samples=NUMBER")
-    tell_swarm(f"set {name}", value, where, key_file, as_json)
+    return f"set {name}", value
 
 
 @click.command()
@@ -118,7 +112,7 @@ def set_(setting: str, where: str, key_file: Path | None, as_json: bool) -> None
 @click.argument("member", metavar="NAME|KEY")
 @key_file
 @as_json
-def ban(where: str, member: str, key_file: Path | None, as_json: bool) -> None:
+def ban(where: str, member: str, key_file: Path | None) -> None:
     """Throw a member out of a running swarm, for good.
 
     NAME or KEY is what `gossip status` shows for it under "node" or "name". Its node ends, and no other member connects
@@ -136,11 +130,11 @@ def ban(where: str, member: str, key_file: Path | None, as_json: bool) -> None:
 
     Example: gossip ban runs/mnist-mlp 3f9a01c2
     """
-    tell_swarm("ban", "", where, key_file, as_json, member=member)
+    tell_swarm("ban", "", where, key_file, member=member)
 
 
 @click.command(name="owner-key")
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=PATH)
 def owner_key(file: Path) -> None:
     """Create an owner's key.
 
@@ -158,21 +152,20 @@ def tell_swarm(
     value: str,
     where: str,
     key_file: Path | None,
-    as_json: bool,
-    make_sure: bool = False,
+    *,
+    confirm: bool = False,
     member: str = "",
     shown: str = "",
 ) -> None:
     """Sign a command, send it to the swarm, and print which members have it. Raises GossipError.
 
-    make_sure: ask first whether to end the whole swarm's run. Raises click.Abort unless the answer is yes.
+    confirm: ask first whether to end the whole swarm's run. Raises click.Abort unless the answer is yes.
     member: name or key of the one to ban; its whole key takes the place of `value`. shown: what to print in the place
     of the command.
     """
     from gossip.live.find_swarm import find_swarm
     from gossip.live.owner_client import check_command, client_of, give_command, key_to_ban, owner_key_of
     from gossip.live.status import names_in
-    from gossip.observe import strict_json
 
     if not member:
         check_command(name, value)
@@ -180,7 +173,7 @@ def tell_swarm(
     key = owner_key_of(found, key_file)
     if found.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
-    if make_sure:
+    if confirm:
         _ask_whether_to_end(found)
     began = time.perf_counter()
     with client_of(found) as client:
@@ -205,11 +198,10 @@ def tell_swarm(
         )
         click.echo(f"gossip node --join {told.ticket}" if told.ticket else "gossip ticket RUN, where a node runs")
         result["ticket"] = told.ticket
-    if as_json:
-        click.echo(strict_json(result))
+    print_json(result)
 
 
-def _is_terminal() -> bool:
+def is_terminal() -> bool:
     """Whether a person can read a question and answer it; false in a script. Output may go on through a pipe."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
@@ -229,7 +221,7 @@ def _ask_whether_to_end(found: FoundSwarm) -> None:
 
 def _said(words: str, result: dict[str, Any], silent: list[str]) -> str:
     """The line that tells how far a command has spread. silent: names of members that have not confirmed it."""
-    from gossip.ui.console import counted, printable
+    from gossip.ui.console import counted
 
     there = counted(result["members"], "living member")
     if not result["members"]:

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip.commands.data import preparing
+from gossip.commands.output import progress, say
 from gossip.data.chunks import Inputs
 from gossip.data.images import picture_content
 from gossip.data.sources.account import UNREADABLE
@@ -27,7 +27,6 @@ from gossip.platforms import IS_WINDOWS
 from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.prediction import Prediction
 from gossip.runs.trained_model import TrainedModel, open_model
-from gossip.ui.console import printable
 from gossip.util.atomic_files import write_atomically
 
 SHOWN = 20  # lines; --out and --json give all
@@ -64,13 +63,12 @@ def predict_many(
     if out is not None:
         write_csv(out, _answer_rows(names, answer, trained.classes))
     for one, label, probability, wrong in islice(zip(names, found, sure, problems, strict=True), SHOWN):
-        mark = f"  ! {printable('; '.join(wrong))}" if wrong else ""
-        print(f"{probability:6.1%}  {printable(label)}  {printable(one)}{mark}")
+        mark = f"  ! {'; '.join(wrong)}" if wrong else ""
+        say(f"{probability:6.1%}  {label}  {one}{mark}")
     if len(names) > SHOWN:
         print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
     account = odd.account(len(names))
-    for line in [*answer.report(), *account.lines(odd.lines())]:
-        print(printable(line))
+    say(*answer.report(), *account.lines(odd.lines()))
     if out is not None:
         print(f"wrote    {out}")
     answers = [
@@ -115,7 +113,7 @@ def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None,
     names, read = [*pictures], _reader(trained, pictures, invert)
     unreadable: dict[str, str] = {}
     parts = []
-    with preparing("classifying") as report, closing(read_all(read, len(names), report)) as coming:
+    with progress("classifying") as report, closing(read_all(read, len(names), report)) as coming:
         named = zip(names, coming, strict=True)
         while some := [*islice(named, AT_ONCE)]:
             unreadable |= {name: sample for name, sample in some if isinstance(sample, str)}

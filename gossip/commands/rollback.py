@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from pathlib import Path
 
 import click
 
-from gossip.commands.owner import as_json, key_file, tell_swarm
+from gossip.commands.options import as_json, flag, option
+from gossip.commands.owner import is_terminal, key_file, tell_swarm
 
 
 @click.command()
 @click.argument("run", metavar="RUN")
-@click.option("--to", required=True, metavar="TIME", help='Such as "14:30", "2026-12-24 14:30" or "20 min ago".')
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@option("--to TIME", 'Such as "14:30", "2026-12-24 14:30" or "20 min ago".', required=True)
+@flag("--yes", "Do not ask for confirmation.")
 @key_file
 @as_json
-def rollback(run: str, to: str, yes: bool, key_file: Path | None, as_json: bool) -> None:
+def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     """Take a running swarm back to an earlier state.
 
     Every node loads its newest checkpoint from before TIME and trains on from there. The training since then is lost on
@@ -36,7 +36,7 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None, as_json: bool)
 
     now = time.time()
     point, made = point_to_go_back_to(find_swarm(run).run, to, now)
-    if not yes and sys.stdin.isatty() and sys.stderr.isatty():
+    if not yes and is_terminal():
         question = f"Take every node of the swarm back to about {clock_text(made, now)}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
-    tell_swarm("rollback", str(point), run, key_file, as_json, shown=f"back to about {clock_text(made, now)}")
+    tell_swarm("rollback", str(point), run, key_file, shown=f"back to about {clock_text(made, now)}")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import signal
 import sys
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
-from gossip.commands import data, experiments
-from gossip.commands.options import read_with
+from gossip.commands import data, experiments, options
+from gossip.commands.options import PATH, bytes_per_s, flag, fraction, is_given, option, seconds
+from gossip.commands.output import print_json, wants_json
 from gossip.errors import SpecError
 
 if TYPE_CHECKING:
@@ -20,40 +20,19 @@ if TYPE_CHECKING:
     from gossip.sim.conditions import Conditions, Partition
 
 
+def _rate(text: str) -> float:
+    """Bytes per second, from "10mbit/s" or just "10mbit". Raises SpecError."""
+    text = text.strip()
+    return bytes_per_s(text if text.endswith(("/s", "ps")) or not text[-1:].isalpha() else text + "/s")
+
+
 def _rates(text: str) -> tuple[float, float]:
     """(upload, download) in bytes per second, from "10mbit" for both or "10mbit,50mbit". Raises SpecError."""
-    from gossip.spec.units import bytes_per_s_of
-
     up, _, down = text.partition(",")
     try:
-        return bytes_per_s_of(_per_second(up)), bytes_per_s_of(_per_second(down or up))
+        return _rate(up), _rate(down or up)
     except SpecError as error:
         raise SpecError(f'{text!r}: expected a rate, such as "10mbit", or up and down, "10mbit,50mbit"') from error
-
-
-def _rate(text: str) -> float:
-    """Bytes per second, from "10mbit". Raises SpecError."""
-    from gossip.spec.units import bytes_per_s_of
-
-    return bytes_per_s_of(_per_second(text))
-
-
-def _per_second(text: str) -> str:
-    """The rate with "/s" added where it has a unit without a time."""
-    text = text.strip()
-    return text if text.endswith(("/s", "ps")) or not text[-1:].isalpha() else text + "/s"
-
-
-def _seconds(text: str) -> float:
-    from gossip.spec.units import seconds_of
-
-    return seconds_of(text)
-
-
-def _share(text: str) -> float:
-    from gossip.spec.units import share_of
-
-    return share_of(text)
 
 
 def _factor(text: str) -> float:
@@ -64,7 +43,7 @@ def _factor(text: str) -> float:
 
 def _churn(text: str) -> float:
     try:
-        return _share(text.strip().removesuffix("/min"))
+        return fraction(text.strip().removesuffix("/min"))
     except SpecError as error:
         raise SpecError(f"{text!r}: expected a share of the nodes per minute, at most 100%, such as 10%/min") from error
 
@@ -81,136 +60,79 @@ def _partition(text: str) -> Partition:
     length, _, at = text.partition("@")
     if not at:
         raise SpecError(f"{text!r}: expected how long and when, such as 30s@60s")
-    return Partition(_seconds(length), _seconds(at))
+    return Partition(seconds(length), seconds(at))
 
 
 @click.command()
-@click.argument("spec", required=False, metavar="[SPEC|DATA]", type=click.Path(path_type=Path))
-@click.option("--nodes", default=10, show_default=True, type=click.IntRange(1, 100_000), help="Number of nodes.")
-@click.option(
-    "--seed",
-    default=1,
-    show_default=True,
-    type=click.IntRange(min=0),
-    help="Random seed. The same seed gives the same run, bit for bit.",
-)
-@click.option(
+@click.argument("spec", required=False, metavar="[SPEC|DATA]", type=PATH)
+@option("--nodes", "Number of nodes.", default=10, type=click.IntRange(1, 100_000))
+@option("--seed", "Random seed. The same seed gives the same run, bit for bit.", default=1, type=click.IntRange(min=0))
+@option(
     "--preset",
+    "Speeds, network and failures of the machines, as listed above.",
     default="lan",
-    show_default=True,
     type=click.Choice(["lan", "wan", "home", "hostile"]),
-    help="Speeds, network and failures of the machines, as listed above.",
 )
-@click.option(
-    "--bandwidth",
-    callback=read_with(_rates),
-    metavar="RATE",
-    help='Bandwidth of each node: "10mbit", or upload and download, "10mbit,50mbit".',
+@option("--bandwidth RATE", 'Bandwidth of each node: "10mbit", or upload and download, "10mbit,50mbit".', read=_rates)
+@option("--delay TIME", 'One-way delay between two nodes, such as "80ms".', name="delay_s", read=seconds)
+@option("--loss SHARE", 'Share of exchange messages that are lost, such as "5%".', read=fraction)
+@option(
+    "--churn SHARE/min",
+    'Share of nodes killed each minute, and then restarted or replaced, such as "10%/min".',
+    name="churn_per_min",
+    read=_churn,
 )
-@click.option(
-    "--delay", callback=read_with(_seconds), metavar="TIME", help='One-way delay between two nodes, such as "80ms".'
+@option("--speed-spread FACTOR", 'Speed of the fastest node relative to the slowest, such as "10x".', read=_factor)
+@option(
+    "--partition LENGTH@TIME",
+    'Split the swarm in two for a while: "30s@60s" means for 30 s, after 60 s.',
+    read=_partition,
 )
-@click.option(
-    "--loss",
-    callback=read_with(_share),
-    metavar="SHARE",
-    help='Share of exchange messages that are lost, such as "5%".',
+@option("--regions COUNT", "Number of distant regions to spread the nodes over.  [default: 1]", type=click.IntRange(1))
+@option(
+    "--region-delay TIME",
+    "Additional one-way delay between two regions.  [default: 40ms]",
+    name="region_delay_s",
+    read=seconds,
 )
-@click.option(
-    "--churn",
-    callback=read_with(_churn),
-    metavar="SHARE/min",
-    help='Share of nodes killed each minute, and then restarted or replaced, such as "10%/min".',
+@option(
+    "--region-bandwidth RATE",
+    "Bandwidth from each region to all others, shared by its nodes.  [default: no limit]",
+    name="region_bytes_per_s",
+    read=_rate,
 )
-@click.option(
-    "--speed-spread",
-    callback=read_with(_factor),
-    metavar="FACTOR",
-    help='Speed of the fastest node relative to the slowest, such as "10x".',
+@option(
+    "--step TIME",
+    'Duration of a training step, such as "20ms".  [default: estimated from the model]',
+    name="step_s",
+    read=seconds,
 )
-@click.option(
-    "--partition",
-    callback=read_with(_partition),
-    metavar="LENGTH@TIME",
-    help='Split the swarm in two for a while: "30s@60s" means for 30 s, after 60 s.',
-)
-@click.option(
-    "--regions",
-    type=click.IntRange(1),
-    metavar="COUNT",
-    help="Number of distant regions to spread the nodes over.  [default: 1]",
-)
-@click.option(
-    "--region-delay",
-    callback=read_with(_seconds),
-    metavar="TIME",
-    help="Additional one-way delay between two regions.  [default: 40ms]",
-)
-@click.option(
-    "--region-bandwidth",
-    callback=read_with(_rate),
-    metavar="RATE",
-    help="Bandwidth from each region to all others, shared by its nodes.  [default: no limit]",
-)
-@click.option(
-    "--step",
-    callback=read_with(_seconds),
-    metavar="TIME",
-    help='Duration of a training step, such as "20ms".  [default: estimated from the model]',
-)
-@click.option(
-    "--time", "time_s", callback=read_with(_seconds), metavar="TIME", help="End the run after this much virtual time."
-)
-@click.option(
+@option("--time TIME", "End the run after this much virtual time.", name="time_s", read=seconds)
+@option(
     "--workload",
+    "real trains SPEC. quadratic trains a toy problem of the same size, at almost no cost. none only exchanges "
+    "messages.",
     default="real",
-    show_default=True,
     type=click.Choice(["real", "quadratic", "none"]),
-    help=(
-        "real trains SPEC. quadratic trains a toy problem of the same size, at almost no cost. none only exchanges "
-        "messages."
-    ),
 )
-@click.option(
-    "--together",
-    is_flag=True,
-    help="Start all nodes at once, already knowing each other, instead of letting them join.",
-)
-@click.option(
-    "--bad",
-    callback=read_with(_bad),
-    metavar="COUNT:ATTACK",
-    help=(
-        'Make some nodes spoil the others\' models: "3:flip". ATTACK is random, flip, labels, pull, flood, fail, alie, '
-        "ipm, dissensus, projections, backdoor or donor. Accuracies are those of the other nodes."
-    ),
+@flag("--together", "Start all nodes at once, already knowing each other, instead of letting them join.")
+@option(
+    "--bad COUNT:ATTACK",
+    'Make some nodes spoil the others\' models: "3:flip". ATTACK is random, flip, labels, pull, flood, fail, alie, '
+    "ipm, dissensus, projections, backdoor or donor. Accuracies are those of the other nodes.",
+    read=_bad,
 )
 @data.backbone
-@click.option("--data-dir", default="", help="Folder that holds the data files.")
-@click.option("--run-dir", type=click.Path(path_type=Path), help="Folder for the run.  [default: runs/NAME]")
-@click.option(
-    "--trials",
+@options.data_dir
+@options.run_dir
+@option(
+    "--trials COUNT",
+    "Without SPEC: number of random trials, with seeds from --seed on.  [default: 1]",
     type=click.IntRange(1),
-    metavar="COUNT",
-    help="Without SPEC: number of random trials, with seeds from --seed on.  [default: 1]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
+@options.as_json
 def simulate(
-    spec: Path | None,
-    nodes: int,
-    seed: int,
-    preset: str,
-    step: float | None,
-    time_s: float | None,
-    workload: str,
-    together: bool,
-    bad: BadMembers | None,
-    backbone: str,
-    data_dir: str,
-    run_dir: Path | None,
-    trials: int | None,
-    as_json: bool,
-    **changes: Any,
+    spec: Path | None, preset: str, backbone: str, data_dir: str, run_dir: Path | None, trials: int | None, **given: Any
 ) -> None:
     """Simulate a swarm in virtual time.
 
@@ -230,66 +152,46 @@ def simulate(
 
     Example: gossip simulate experiment.toml --nodes 100 --seed 7 --preset home --bandwidth 20mbit
     """
-    context = click.get_current_context()
-    given = {name for name in context.params if context.get_parameter_source(name) == ParameterSource.COMMANDLINE}
     if spec is None:
-        if alien := sorted(given - {"seed", "trials", "as_json"}):
-            typed = next(option.opts[0] for option in context.command.params if option.name == alien[0])
+        context = click.get_current_context()
+        if alien := sorted(filter(is_given, context.params.keys() - {"seed", "trials"})):
+            typed = next(each.opts[0] for each in context.command.params if each.name == alien[0])
             raise click.UsageError(f"{typed} needs a SPEC: without one, each trial draws these settings itself")
-        _play_trials(seed, trials or 1, as_json)
+        _play_trials(given["seed"], trials or 1)
         return
     if trials:
         raise click.UsageError("--trials draws its own experiments: leave out SPEC")
-    import math
-
-    from gossip.observe import strict_json
     from gossip.sim.conditions import PRESETS
     from gossip.sim.simulation import Plan, Simulation
     from gossip.ui.simulation_console import SimulationConsole
     from gossip.ui.summary import print_summary
 
-    experiment = experiments.ready(
-        experiments.read_or_suggest(spec, backbone, nodes).on_this_machine(data_dir=data_dir)
-    )
-    console = SimulationConsole(f"{experiment.name}: {nodes} simulated nodes")
-    plan = Plan(
-        nodes=nodes,
-        seed=seed,
-        conditions=_changed(PRESETS[preset], changes),
-        step_s=step,
-        time_s=time_s or math.inf,
-        together=together,
-        workload=workload,
-        bad=bad,
-    )
+    # Each remaining option is named after a field of Plan, or changes the preset.
+    changes = {name: value for name, value in given.items() if value is not None}
+    planned = {field.name: changes.pop(field.name) for field in fields(Plan) if field.name in changes}
+    plan = Plan(conditions=_changed(PRESETS[preset], **changes), **planned)
+    experiment = experiments.read_or_suggest(spec, backbone, plan.nodes)
+    experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
+    console = SimulationConsole(f"{experiment.name}: {plan.nodes} simulated nodes")
     simulation = Simulation(experiment, plan, run_dir=run_dir, console=console)
     with console:
         result = simulation.run(simulation.interruptible)
     print_summary(result, console)
-    if as_json:
-        click.echo(strict_json(result))
+    print_json(result)
 
 
-def _changed(conditions: Conditions, changes: dict[str, Any]) -> Conditions:
+def _changed(conditions: Conditions, **given: Any) -> Conditions:
     """The preset with the values that the user gave. A changed delay scales the preset's jitter with it."""
-    given = {name: value for name, value in changes.items() if value is not None}
-    if (rates := given.pop("bandwidth", None)) is not None:
-        given |= dict(zip(("upload_bytes_per_s", "download_bytes_per_s"), rates, strict=True))
-    names = {
-        "delay": "delay_s",
-        "churn": "churn_per_min",
-        "region_delay": "region_delay_s",
-        "region_bandwidth": "region_bytes_per_s",
-    }
-    found = {names.get(name, name): value for name, value in given.items() if name != "partition"}
-    if "delay_s" in found and conditions.delay_s:
-        found["jitter_s"] = conditions.jitter_s * found["delay_s"] / conditions.delay_s
+    if "bandwidth" in given:
+        given["upload_bytes_per_s"], given["download_bytes_per_s"] = given.pop("bandwidth")
+    if "delay_s" in given and conditions.delay_s:
+        given["jitter_s"] = conditions.jitter_s * given["delay_s"] / conditions.delay_s
     if "partition" in given:
-        found["partitions"] = (given["partition"],)
-    return replace(conditions, **found)
+        given["partitions"] = (given.pop("partition"),)
+    return replace(conditions, **given)
 
 
-def _play_trials(first: int, count: int, as_json: bool) -> None:
+def _play_trials(first: int, count: int) -> None:
     """Play trials with the seeds from `first` on, on all cores.
 
     The first trial that fails ends this: what happened in it is printed, and the exit status is 1.
@@ -298,7 +200,6 @@ def _play_trials(first: int, count: int, as_json: bool) -> None:
 
     from rich.progress import track
 
-    from gossip.observe import strict_json
     from gossip.platforms.limits import available_cores
     from gossip.sim.trial import TrialFailed, play
     from gossip.training.warmup import warm_up
@@ -314,16 +215,15 @@ def _play_trials(first: int, count: int, as_json: bool) -> None:
         sys.exit(128 + signal.SIGINT)
     except TrialFailed as failure:
         click.echo(str(failure), err=True)
-        if as_json:
-            click.echo(strict_json({"error": str(failure).splitlines()[0]}))
+        print_json({"error": str(failure).splitlines()[0]})
         sys.exit(1)
     exchanges = sum(report.exchanges for report in found)
     halves = sum(report.half_finished for report in found)
     drift = max(report.drift for report in found)
     apart = [report.seed for report in found if report.kept_apart]
-    if as_json:
+    if wants_json():
         figures = {"trials": count, "exchanges": exchanges, "half_finished": halves, "drift_max": drift}
-        click.echo(strict_json(figures | {"kept_apart": apart}))
+        print_json(figures | {"kept_apart": apart})
     else:
         click.echo(
             f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {halves:,} reached one side only "

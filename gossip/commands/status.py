@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from gossip.commands.options import flag, json_flag
+from gossip.commands.output import print_json, wants_json
 from gossip.errors import GossipError, NetworkError
 
 if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
-    from gossip.live.status import Report
     from gossip.net.client import SwarmClient
 
 WATCH_EVERY_S = 2.0  # between two reports with --watch
@@ -19,11 +20,9 @@ WATCH_EVERY_S = 2.0  # between two reports with --watch
 
 @click.command()
 @click.argument("where", default="", metavar="[RUN|HOST:PORT|TICKET]")
-@click.option(
-    "--json", "as_json", is_flag=True, help="Print one JSON object instead of a table; with --watch, one per update."
-)
-@click.option("--watch", is_flag=True, help=f"Update every {WATCH_EVERY_S:g} s, until the run is over.")
-def status(where: str, as_json: bool, watch: bool) -> None:
+@json_flag("Print one JSON object instead of a table; with --watch, one per update.")
+@flag("--watch", f"Update every {WATCH_EVERY_S:g} s, until the run is over.")
+def status(where: str, watch: bool) -> None:
     """Show the state of a swarm and its nodes.
 
     Asks any member that answers. If none does, shows the last state in the run's folder on this machine.
@@ -32,19 +31,35 @@ def status(where: str, as_json: bool, watch: bool) -> None:
 
     Without an argument, shows the newest run in runs/. A member's address needs a run of that swarm in runs/.
     """
+    from rich.console import Console
+    from rich.live import Live
+
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.status import current_report, names_in
+    from gossip.live.status import current_report, is_over, names_in
+    from gossip.ui.status_table import StatusTable
 
     found = find_swarm(where)
     client, why = _visit(found)
-    with contextlib.ExitStack() as stack:
+    console, live = Console(highlight=False), None
+    with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as stack:
         if client is not None:
             stack.enter_context(client)
-        report = current_report(client, found.run, names_in(found.run) if client is not None else {})
-        if watch and client is not None:
-            _watch(client, found, report, as_json, stack)
-        else:
-            _show(report, as_json, why)
+            if watch and console.is_interactive and not wants_json():
+                live = stack.enter_context(Live(console=console, auto_refresh=False))
+        while True:
+            report = current_report(client, found.run, names_in(found.run) if client is not None else {})
+            if wants_json():
+                print_json(report)
+            elif live is not None:
+                live.update(StatusTable(report, "Ctrl-C ends this view; the swarm goes on"), refresh=True)
+            else:
+                console.print(StatusTable(report, why), crop=False)
+            if client is None or not watch or is_over(report):
+                return
+            client.listen(WATCH_EVERY_S)
+            if not client.is_linked:  # a ban closes all links that are no member's
+                with contextlib.suppress(GossipError):
+                    client = stack.enter_context(_visit(found.again())[0] or client)
 
 
 def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
@@ -62,48 +77,3 @@ def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
         if found.run is None:
             raise
         return None, str(error)
-
-
-def _show(report: Report, as_json: bool, why: str = "") -> None:
-    """Print one report. why: the reason why no member could be asked, "" where one was."""
-    from rich.console import Console
-
-    from gossip.observe import strict_json
-    from gossip.ui.status_table import StatusTable
-
-    if as_json:
-        click.echo(strict_json(report))
-    else:
-        Console(highlight=False).print(StatusTable(report, why), crop=False)
-
-
-def _watch(client: SwarmClient, found: FoundSwarm, report: Report, as_json: bool, stack: contextlib.ExitStack) -> None:
-    """Show a new report every WATCH_EVERY_S, until the run is over or Ctrl-C is pressed.
-
-    stack: closes further clients.
-    """
-    from rich.console import Console
-    from rich.live import Live
-
-    from gossip.live.status import current_report, is_over, names_in
-    from gossip.ui.status_table import StatusTable
-
-    console = Console(highlight=False)
-    live = (
-        Live(StatusTable(report), console=console, auto_refresh=False)
-        if console.is_interactive and not as_json
-        else None
-    )
-    with live or contextlib.nullcontext(), contextlib.suppress(KeyboardInterrupt):
-        while True:
-            if live is not None:
-                live.update(StatusTable(report, "Ctrl-C ends this view; the swarm goes on"), refresh=True)
-            else:
-                _show(report, as_json)
-            if is_over(report):
-                return
-            client.listen(WATCH_EVERY_S)
-            if not client.is_linked:  # a ban closes all links that are no member's
-                with contextlib.suppress(GossipError):
-                    client = stack.enter_context(_visit(found.again())[0] or client)
-            report = current_report(client, found.run, names_in(found.run))

@@ -7,24 +7,23 @@ from pathlib import Path
 
 import click
 
-from gossip.commands.options import duration
+from gossip.commands.options import as_json, option, seconds
+from gossip.commands.output import print_json
 from gossip.errors import SpecError
 from gossip.history import COMPLETED
 
 
 @click.command()
 @click.argument("run", default="", metavar="[RUN]")
-@click.option(
-    "--valid",
-    "valid_s",
+@option(
+    "--valid TIME",
+    'How long the ticket is valid, such as "2 h" or "30 days".',
+    name="valid_s",
     default="1 day",
-    show_default=True,
-    metavar="TIME",
-    callback=duration,
-    help='How long the ticket is valid, such as "2 h" or "30 days".',
+    read=seconds,
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object on the last line.")
-def ticket(run: str, valid_s: float, as_json: bool) -> None:
+@as_json
+def ticket(run: str, valid_s: float) -> None:
     """Print a new ticket for joining a swarm.
 
     RUN is a run's folder, by default the newest one in runs/.
@@ -36,7 +35,6 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
     from gossip.net.address_notes import ticket_note
     from gossip.net.tickets import SEEDS_MAX
-    from gossip.observe import strict_json
     from gossip.protocol.interface.routes import described
     from gossip.runs import RunFolder
     from gossip.spec.addresses import are_for_one_network
@@ -62,6 +60,4 @@ def ticket(run: str, valid_s: float, as_json: bool) -> None:
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") in COMPLETED:
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
-    if as_json:
-        found = {"ticket": minted.text(), "expires": minted.expiry, "doors": addresses}
-        click.echo(strict_json(found))
+    print_json({"ticket": minted.text(), "expires": minted.expiry, "doors": addresses})

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
+from gossip.commands.options import flag
+
 
 @click.command()
-@click.option(
-    "--helper", "is_helper", is_flag=True, hidden=True, help="Internal: compile the kernels that standard input names."
-)
+@flag("--helper", "Internal: compile the kernels that standard input names.", name="is_helper", hidden=True)
 def warmup(is_helper: bool) -> None:
     """Compile the kernels before the first run.
 

@@ -1,0 +1,35 @@
+"""Lines and progress, as all commands print them."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip.commands import output
+
+HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
+
+
+def test_a_line_cannot_steer_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    output.say("cat\x1b[2J.jpg", "", "dog.jpg")
+    assert capsys.readouterr().out == "cat?[2J.jpg\ndog.jpg\n"
+
+
+def test_progress_without_a_terminal_is_lines(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(output, "LINE_EVERY_S", 0.0)
+    with output.progress("steps") as report:
+        report(1, 2000)
+        report(2, 2000, "loss 0.5")
+    assert capsys.readouterr() == ("", "steps: 1 of 2,000\nsteps: 2 of 2,000  loss 0.5\n")
+
+
+@pytest.mark.posix("escape sequences for the cursor")
+def test_the_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """Ctrl-C ends the process at once, so nobody could show it again."""
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    with output.progress("steps") as report:
+        report(1, 2, "loss 0.5")
+        shown = capsys.readouterr().err
+    assert "loss 0.5" in shown and shown.rfind(SHOW_CURSOR) > shown.rfind(HIDE_CURSOR)
