@@ -90,7 +90,7 @@ class Scheduler:
 
     def run(self, stays: bool = False) -> None:
         """Until nothing waits or runs any more; stays: until the queue's file is gone."""
-        while self._store.path.exists():
+        while not self._store.is_deleted():
             # A full disk, a file that is locked for long, no process left: the queue waits until that has passed.
             with contextlib.suppress(sqlite3.OperationalError, OSError):
                 if not self.poll() and not stays:
@@ -282,7 +282,7 @@ def run_here(stays: bool = False) -> bool:
             finally:
                 lock.release()
             # Whoever added a job while the lock was still held has started no other scheduler.
-            if not store.path.exists() or not _has_work(store):
+            if store.is_deleted() or not _has_work(store):
                 return True
 
 

@@ -101,6 +101,7 @@ class Store:
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._db = Database(self.path, SCHEMA)
+            self._inode = self.path.stat().st_ino
             self._open: dict[int, tuple[sqlite3.Row, Job]] = {}  # as they were read last, by number
         except (OSError, sqlite3.Error) as error:
             # The class itself is for files that are no database, or a broken one.
@@ -115,6 +116,13 @@ class Store:
         self._db.close()
         if isinstance(error, sqlite3.Error | OverflowError):  # the latter for a number of twenty digits
             raise SpecError(f"{self.path}: the queue cannot be used ({error})") from error
+
+    def is_deleted(self) -> bool:
+        """Whether our file is gone. Its name says little: whoever opens the queue next makes a new one there."""
+        try:
+            return self.path.stat().st_ino != self._inode
+        except (FileNotFoundError, NotADirectoryError):
+            return True
 
     # -- What people do ------------------------------------------------------------------------------
 

@@ -55,7 +55,7 @@ def main() -> None:
             place = f": {error.filename}" if error.filename else ""
             state, status, why = FAILED, None, f"it could not be started ({cause(error)}{place})"
         note(run, job, {"outcome": "finished" if state == DONE else state, "why": why, "status": status})
-        while store.path.exists():
+        while not store.is_deleted():
             try:
                 store.end(job.id, state, status, why)
                 return

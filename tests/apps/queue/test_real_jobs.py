@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -203,3 +204,24 @@ def switch_off(folder: Path) -> None:
             with contextlib.suppress(OSError, psutil.Error):
                 if process.pid != os.getpid() and mark in Path(f"/proc/{process.pid}/environ").read_bytes():
                     process.send_signal(signal.SIGKILL)
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
+    """Any `gossip queue` makes a new file of the same name, which is not the one that these processes have open."""
+    path = tmp_path / "state" / "queue.sqlite"
+    gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
+    with Store(path) as store:
+        wait_until(lambda: store.job(1).pid, 30.0, "the job runs")
+        supervisor = psutil.Process(store.job(1).pid)
+    processes = [supervisor, supervisor.parent()]
+    assert "gossip.apps.queue.scheduler" in processes[1].cmdline()
+    try:
+        shutil.rmtree(path.parent)
+        with Store(path) if is_made_again else contextlib.nullcontext():
+            (tmp_path / "end").touch()
+        wait_until(lambda: not any(is_running(each.pid) for each in processes), 10.0, "both processes have ended")
+    finally:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
