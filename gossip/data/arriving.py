@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs, Manifest, checked_samples, sample_bytes
-from gossip.data.sampler import Draw, shuffled
+from gossip.data.sampler import BatchSampler, Draw, shuffled
 from gossip.errors import DataError
 
 # Chunks that are shuffled together, at least: each is a fair sample of the whole, so a few do. Of small ones it is as
@@ -71,7 +71,7 @@ class ArrivingData:
         self._tests += len(labels)
 
 
-class ChunkSampler:
+class ChunkSampler(BatchSampler):
     """Endless batches of the chunks that this node trains on: each once per epoch, as far as they have arrived.
 
     `next_batch`, `state` and `restore` are the trainer's; `load` belongs to the thread that reads the disk; `assign`
@@ -85,11 +85,11 @@ class ChunkSampler:
 
         Raises DataError where none of them can be read.
         """
-        self.epoch = self.rounds = self.position = 0
+        super().__init__(batch)
+        self.rounds = 0
         self.on_planned: Callable[[], object] = lambda: None  # called when `load` has something to do
         self._data, self._read, self._seed = data, read, seed
         self._draw: Draw = shuffled
-        self._batch = np.empty(batch, np.int64)
         self._lock = threading.Lock()
         self._here = set(here)
         self._mine = sorted(self._here)
@@ -101,27 +101,13 @@ class ChunkSampler:
             self.load()
         if not self._places:
             raise DataError("none of the data that is here can be read")
-        self._order = np.empty(0, np.int64)
-        self._next_round()
+        self._next_order()
 
     def __len__(self) -> int:
         """Samples of the data set to train on, here or not."""
         return self._data.manifest.samples("train")
 
     # -- The trainer's thread ------------------------------------------------------------------------
-
-    def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
-        """Indices into the data's train_images, int64[batch]. The next call overwrites them."""
-        picked = self._batch if batch is None else self._batch[:batch]
-        filled = 0
-        while filled < len(picked):
-            if self.position == len(self._order):
-                self._next_round()
-            taken = min(len(picked) - filled, len(self._order) - self.position)
-            picked[filled : filled + taken] = self._order[self.position : self.position + taken]
-            self.position += taken
-            filled += taken
-        return picked
 
     def draw_by(self, draw: Draw) -> None:
         """Order the samples of each round in this way, from the current one on."""
@@ -170,7 +156,7 @@ class ChunkSampler:
                 self._planned = self._plan()
             self.on_planned()
 
-    def _next_round(self) -> None:
+    def _next_order(self) -> None:
         """Go on with the planned chunks if they are in memory, else with the same ones once more."""
         with self._lock:
             if self._planned and all(chunk in self._places for chunk in self._planned):

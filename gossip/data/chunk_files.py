@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -43,21 +43,14 @@ class ChunkFiles:
     def here(self) -> list[int]:
         """The chunks whose file is on this machine and has the right size."""
         for folder in reversed(self._folders):
-            with suppress(OSError):
-                for path in (folder / "chunks").iterdir():
-                    number = _number_of(path.name)
-                    if number is not None and number < len(self._files):
-                        self._add(number, path)
+            for number, path in self._files_in(folder, r"(\d{5,6})\.bin"):
+                self._add(number, path)
         return sorted(self._paths)
 
     def begun(self) -> dict[int, int]:
         """Chunk -> bytes of it that an earlier process has received."""
-        found = {}
-        with suppress(OSError):
-            for path in (self._folders[0] / "chunks").glob(".*.part"):
-                number = _number_of(path.name.removeprefix(".").removesuffix(".part"))
-                if number is not None and number < len(self._files) and number not in self._paths:
-                    found[number] = path.stat().st_size
+        parts = self._files_in(self._folders[0], r"\.(\d{5,6})\.bin\.part")
+        found = {number: self.kept(number) for number, _ in parts if number not in self._paths}
         return {number: size for number, size in found.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
@@ -137,6 +130,13 @@ class ChunkFiles:
         self._paths[number] = self._goal(number)
         self._checked.add(number)
 
+    def _files_in(self, folder: Path, pattern: str) -> Iterator[tuple[int, Path]]:
+        """(chunk, path) of the files whose name matches. The pattern's group is the chunk's number."""
+        with suppress(OSError):
+            for path in (folder / "chunks").iterdir():
+                if (match := re.fullmatch(pattern, path.name)) and int(match[1]) < len(self._files):
+                    yield int(match[1]), path
+
     def _add(self, number: int, path: Path) -> None:
         with suppress(OSError):
             if path.stat().st_size == self._files[number].bytes:
@@ -152,8 +152,3 @@ class ChunkFiles:
     def _part_of(self, number: int) -> Path:
         goal = self._goal(number)
         return goal.with_name(f".{goal.name}.part")
-
-
-def _number_of(name: str) -> int | None:
-    match = re.fullmatch(r"(\d{5,6})\.bin", name)
-    return int(match[1]) if match else None

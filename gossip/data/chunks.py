@@ -84,11 +84,19 @@ def parse_manifest(content: bytes, where: object) -> Manifest:
     size = sample_bytes(manifest.shape, manifest.dtype)
     if any(chunk.bytes != chunk.samples * size for chunk in manifest.chunks):
         raise DataError(f"{where}: a chunk's size does not match its number of samples")
-    if [chunk.part for chunk in manifest.chunks] != [
-        part for part in PARTS for chunk in manifest.chunks if chunk.part == part
-    ]:
+    parts = [chunk.part for chunk in manifest.chunks]
+    if parts != sorted(parts, key=PARTS.index):
         raise DataError(f"{where}: expected the chunks to train on before the held-out ones")
     return manifest
+
+
+def manifest_in(folder: Path) -> Manifest:
+    """The manifest of a prepared data set. Raises DataError."""
+    path = folder / MANIFEST
+    try:
+        return parse_manifest(path.read_bytes(), path)
+    except OSError as error:
+        raise DataError(f"{path}: cannot be read ({cause(error)}); expected prepared data there") from error
 
 
 def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
@@ -170,13 +178,7 @@ def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[In
 
 def damaged_chunks(folder: Path) -> Iterator[tuple[str, str]]:
     """(name, what is wrong) of each chunk that is not as the manifest in the folder says. Raises DataError."""
-    try:
-        manifest = parse_manifest((folder / MANIFEST).read_bytes(), folder / MANIFEST)
-    except OSError as error:
-        raise DataError(
-            f"{folder / MANIFEST}: cannot be read ({cause(error)}); expected prepared data there"
-        ) from error
-    for number, chunk in enumerate(manifest.chunks):
+    for number, chunk in enumerate(manifest_in(folder).chunks):
         name = chunk_name(number)
         try:
             content = (folder / name).read_bytes()
@@ -184,7 +186,5 @@ def damaged_chunks(folder: Path) -> Iterator[tuple[str, str]]:
             yield name, cause(error)
             continue
         if hashlib.sha256(content).hexdigest() != chunk.sha256:
-            yield (
-                name,
-                f"{len(content):,} bytes, expected {chunk.bytes:,}" if len(content) != chunk.bytes else "damaged",
-            )
+            size = len(content)
+            yield name, "damaged" if size == chunk.bytes else f"{size:,} bytes, expected {chunk.bytes:,}"

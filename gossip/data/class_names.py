@@ -66,7 +66,10 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
     Nor is it certain that two labels are one class, as glass and glasses, unless they differ only in case or spaces.
     Raises DataError where an answer names a label or a class that does not exist.
     """
-    given = {_found(label, labels, "your data have"): _class(label, name, classes) for label, name in answers.items()}
+    given = {
+        _found(label, labels, "your data have"): name and _found(name, classes, f"{label!r} can be one of")
+        for label, name in answers.items()
+    }
     are_codes = len(classes) <= CODES_MOST and all(name.strip().isdecimal() for name in classes)
     same = {label: same_class(label, classes) for label in labels if label not in given}
     spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
@@ -133,16 +136,8 @@ def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
 def _found(label: str, labels: Collection[str], whose: str) -> str:
     found = same_class(label, [*labels])
     if not found:
-        raise DataError(f"no class {label!r}: {whose} {_listed(labels)}")
+        raise DataError(f"no class {label!r}: {whose} {first_of([*labels], 10)}")
     return found
-
-
-def _class(label: str, name: str, classes: Sequence[str]) -> str:
-    return _found(name, classes, f"{label!r} can be one of") if name else ""
-
-
-def _listed(names: Collection[str]) -> str:
-    return first_of([*names], 10)
 
 
 # -- Similar names ---------------------------------------------------------------------------------------------------

@@ -182,9 +182,8 @@ def _fetch(
         is_continued, asked_s = bool(part.content), 0.0
         try:
             is_all = _receive(web, url, file, part, report)
-            known = recognise(part.content, file.contents)
-            if known is not None:
-                return bytes(known)
+            if known := recognise(part.content, file.contents):
+                return known
             if not is_all:
                 raise ConnectionError(BROKEN)
             reason = _difference(part.content, file)

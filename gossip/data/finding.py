@@ -9,32 +9,31 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
-import lzma
 import os
-import struct
 import zipfile
-import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+
+from gossip.data.zips import DAMAGE
 
 # Files and folders examined. A home folder has far more, but data sets are not that deep in it.
 ENTRIES_MAX = 5_000
 LEVELS_MAX = 4  # folder levels searched: those of DATA/MNIST/raw/FILE, and one more
-UNREADABLE = (OSError, EOFError, zlib.error, lzma.LZMAError, struct.error, zipfile.BadZipFile, RuntimeError, ValueError)
 
 
-def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | bytearray | None:
+def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | None:
     """`data` itself, or its decompressed content, whichever is a known file; None if neither is.
 
     contents: size in bytes -> SHA-256 of the known files.
     """
     if _is_known(data, contents):
-        return data
+        return bytes(data)
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(data)) as file:
             data = file.read(max(contents) + 1)
-    except UNREADABLE:
+    except DAMAGE:
         return None
     return data if _is_known(data, contents) else None
 
@@ -45,13 +44,10 @@ def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | No
     contents: as for `recognise`.
     """
     for path in islice(_entries(folder), ENTRIES_MAX):
-        try:
+        with suppress(*DAMAGE):  # a damaged archive, which need not have anything to do with the data set
             for data, place in _candidates(path, contents):
-                known = recognise(data, contents)
-                if known is not None:
-                    return bytes(known), place
-        except UNREADABLE:  # a damaged archive, which need not have anything to do with the data set
-            continue
+                if known := recognise(data, contents):
+                    return known, place
     return None
 
 
@@ -65,17 +61,12 @@ def _entries(folder: Path) -> Iterator[Path]:
         yield folder
     level = [folder]
     for _ in range(LEVELS_MAX):
-        inner = []
-        for place in level:
-            try:
-                names = sorted(path.name for path in place.iterdir() if not path.name.startswith("."))
-            except OSError:
-                continue
-            for path in (place / name for name in names):
-                yield path
-                if os.path.isdir(path):  # noqa: PTH112
-                    inner.append(path)
-        level = inner
+        folders, level = filter(os.path.isdir, level), []
+        for place in folders:
+            with suppress(OSError):
+                inside = sorted((path for path in place.iterdir() if not path.name.startswith(".")), key=str)
+                yield from inside
+                level += inside
 
 
 def _candidates(path: Path, contents: Mapping[int, str]) -> Iterator[tuple[bytes, Path]]:

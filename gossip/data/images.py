@@ -82,19 +82,16 @@ def read_image(
         raise DataError(f"{name}: images of {channels} channels cannot be made from a picture; expected 1 or 3")
     content = source if isinstance(source, bytes) else picture_content(Path(source))
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about odd metadata, and about sizes, which are checked here
-            with Image.open(io.BytesIO(content), formats=_formats()) as file:
-                if fit == "photo":
-                    file.draft(None, (DECODED_SIZES * width, DECODED_SIZES * height))
-                if file.width * file.height > PIXELS_MAX:
-                    raise Image.DecompressionBombError
-                if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
-                    raise _wrong_size(name, file, shape)
-                picture = _upright(_with_8_bits(file, name), file)
-                picture = _on_ground(
-                    picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels]
-                )
+        # The warnings are about odd metadata, and about sizes, which are checked here.
+        with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
+            if fit == "photo":
+                file.draft(None, (DECODED_SIZES * width, DECODED_SIZES * height))
+            if file.width * file.height > PIXELS_MAX:
+                raise Image.DecompressionBombError
+            if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
+                raise _wrong_size(name, file, shape)
+            picture = _upright(_with_8_bits(file, name), file)
+            picture = _on_ground(picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels])
     except Image.DecompressionBombError as error:
         raise DataError(f"{name}: more than {PIXELS_MAX:,} pixels; expected a smaller picture") from error
     except UnidentifiedImageError as error:
@@ -112,13 +109,11 @@ def read_image(
 def picture_shape(content: bytes, name: str) -> Shape:
     """Height, width and channels (1 or 3) of a picture, upright, from its first bytes. Raises DataError."""
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            with Image.open(io.BytesIO(content), formats=_formats()) as file:
-                is_grey = file.mode in GREY_MODES or file.mode.startswith("I;")
-                turned = file.getexif().get(ORIENTATION, 1) >= 5
-                width, height = file.size[::-1] if turned else file.size
-                return height, width, 1 if is_grey else 3
+        with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
+            is_grey = file.mode in GREY_MODES or file.mode.startswith("I;")
+            turned = file.getexif().get(ORIENTATION, 1) >= 5
+            width, height = file.size[::-1] if turned else file.size
+            return height, width, 1 if is_grey else 3
     except (*DAMAGE, Image.DecompressionBombError) as error:
         raise DataError(f"{name}: not a readable picture") from error
 

@@ -7,8 +7,8 @@ with an error is refused before anything heavy is imported.
 from __future__ import annotations
 
 import hashlib
-import math
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -72,7 +72,7 @@ class Partition:
         # numpy compute the same shards.
         rng = np.random.RandomState([seed, 0x73686172])
         if self.kind == "iid":
-            shard_of = _split_iid(len(labels), shards, rng)
+            shard_of = rng.permutation(np.arange(len(labels)) % shards)  # sizes differ by at most one
         elif self.kind == "dirichlet":
             shard_of = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
         else:
@@ -83,22 +83,14 @@ class Partition:
 def parse_partition(text: str) -> Partition:
     """A Partition from "iid", "dirichlet(0.3)" or "classes(3)". Raises SpecError."""
     match = re.fullmatch(r"\s*(iid|(dirichlet|classes)\s*\(\s*([0-9][0-9.e+-]*)\s*\))\s*", text)
-    if match is None:
-        raise SpecError(EXPECTED)
-    if match[1] == "iid":
+    if match and match[1] == "iid":
         return Partition("iid")
-    try:
-        if match[2] == "classes":
-            partition = Partition("classes", classes_max=int(match[3]))
-            valid = partition.classes_max >= 1
-        else:
-            partition = Partition("dirichlet", alpha=float(match[3]))
-            valid = math.isfinite(partition.alpha) and ALPHA_MIN <= partition.alpha <= ALPHA_MAX
-    except ValueError as error:
-        raise SpecError(EXPECTED) from error
-    if not valid:
-        raise SpecError(EXPECTED)
-    return partition
+    with suppress(ValueError):
+        if match and match[2] == "classes" and int(match[3]) >= 1:
+            return Partition("classes", classes_max=int(match[3]))
+        if match and match[2] == "dirichlet" and ALPHA_MIN <= float(match[3]) <= ALPHA_MAX:
+            return Partition("dirichlet", alpha=float(match[3]))
+    raise SpecError(EXPECTED)
 
 
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
@@ -109,15 +101,6 @@ def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
     """
     digest = hashlib.sha256(b"gossip shard" + seed.to_bytes(8, "big") + public_key).digest()
     return int.from_bytes(digest[:8], "big") % shards
-
-
-def _split_iid(samples: int, shards: int, rng: np.random.RandomState) -> NDArray[np.int64]:
-    """The shard of every sample, int64[n], at random. Shard sizes differ by at most one."""
-    import numpy as np
-
-    shard_of: NDArray[np.int64] = np.arange(samples, dtype=np.int64) % shards
-    rng.shuffle(shard_of)
-    return shard_of
 
 
 def _split_dirichlet(
@@ -194,12 +177,10 @@ def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[n
     order: a permutation of the classes, drawn from the seed. Example: ten classes and 4 shards of 3, in the order 0..9,
     give 0-2, 3-5, 6-8, and 9 with 0 and 3.
     """
-    holders, place, rank = [0] * class_count, [0] * class_count, [0] * class_count
-    for position, c in enumerate(order.tolist()):
-        rank[c] = position
+    holders, place = [0] * class_count, [0] * class_count
     sets = []
     for _ in range(shards):
-        chosen = sorted(range(class_count), key=lambda c: (holders[c], place[c], rank[c]))[:classes_max]
+        chosen = sorted(order.tolist(), key=lambda c: (holders[c], place[c]))[:classes_max]
         for position, c in enumerate(chosen):
             holders[c] += 1
             place[c] = position

@@ -39,7 +39,7 @@ def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
     """A function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
-    except (OSError, *DAMAGE):
+    except DAMAGE:
         return lambda number: None
 
     def preview(number: int) -> bytes | None:

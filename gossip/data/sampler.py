@@ -5,6 +5,7 @@ The order depends only on (seed, epoch), so a node resumes from two numbers: the
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 
 import numpy as np
@@ -23,22 +24,12 @@ def shuffled(indices: NDArray[np.int64], random: np.random.RandomState) -> NDArr
     return random.permutation(indices)
 
 
-class Sampler:
-    """Endless batches over one shard. A batch may span the end of an epoch, or several epochs.
+class BatchSampler(ABC):
+    """Cuts one order of samples after the other into batches. position: samples served of the current order."""
 
-    epoch: number of completed epochs. position: samples served in the current one.
-    """
-
-    def __init__(self, indices: NDArray[np.int64], batch: int, seed: int, draw: Draw = shuffled) -> None:
-        """indices: the shard's samples, int64[m], m >= 1, not copied. batch: the largest batch size; may exceed m."""
-        if not len(indices):
-            raise DataError("a shard without samples cannot be trained on; expected fewer shards")
-        self.epoch = 0
-        self.position = 0
-        self._indices = indices
-        self._seed, self._draw = seed, draw
-        self._batch = np.empty(batch, dtype=np.int64)
-        self._order = self._order_of_epoch()
+    def __init__(self, batch: int) -> None:
+        self.epoch = self.position = 0
+        self._batch, self._order = np.empty(batch, np.int64), np.empty(0, np.int64)
 
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
         """The indices of the next batch, int64[batch]. The next call overwrites them.
@@ -49,13 +40,31 @@ class Sampler:
         filled = 0
         while filled < len(picked):
             if self.position == len(self._order):
-                self.epoch, self.position = self.epoch + 1, 0
-                self._order = self._order_of_epoch()
+                self._next_order()
             taken = min(len(picked) - filled, len(self._order) - self.position)
             picked[filled : filled + taken] = self._order[self.position : self.position + taken]
             self.position += taken
             filled += taken
         return picked
+
+    @abstractmethod
+    def _next_order(self) -> None:
+        """Replace the order, and go to its beginning."""
+
+
+class Sampler(BatchSampler):
+    """Endless batches over one shard. A batch may span the end of an epoch, or several epochs.
+
+    epoch: number of completed epochs. position: samples served in the current one.
+    """
+
+    def __init__(self, indices: NDArray[np.int64], batch: int, seed: int, draw: Draw = shuffled) -> None:
+        """indices: the shard's samples, int64[m], m >= 1, not copied. batch: the largest batch size; may exceed m."""
+        if not len(indices):
+            raise DataError("a shard without samples cannot be trained on; expected fewer shards")
+        super().__init__(batch)
+        self._indices, self._seed, self._draw = indices, seed, draw
+        self._go_to(0, 0)
 
     def extend(self, indices: NDArray[np.int64]) -> None:
         """More samples, int64[n], from the next epoch on."""
@@ -74,10 +83,12 @@ class Sampler:
         epoch, position = state.get("epoch", -1), state.get("position", -1)
         if not (0 <= epoch < 2**32 and 0 <= position <= SAMPLES_MOST):
             raise DataError(f"{dict(state)} is no position in a shard's samples")
-        position = min(position, len(self._indices))
-        self.epoch, self.position = epoch, position
-        self._order = self._order_of_epoch()
+        self._go_to(epoch, min(position, len(self._indices)))
 
-    def _order_of_epoch(self) -> NDArray[np.int64]:
+    def _next_order(self) -> None:
+        self._go_to(self.epoch + 1, 0)
+
+    def _go_to(self, epoch: int, position: int) -> None:
+        self.epoch, self.position = epoch, position
         # RandomState's stream is frozen (NEP 19): a run resumed with another version of numpy keeps its order.
-        return self._draw(self._indices, np.random.RandomState([self._seed, self.epoch]))
+        self._order = self._draw(self._indices, np.random.RandomState([self._seed, self.epoch]))

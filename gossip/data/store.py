@@ -14,10 +14,10 @@ import math
 import os
 import sys
 import zipfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -97,8 +97,7 @@ def load_dataset(
     if recipe.is_chunked:
         return _load_chunks(recipe, data_dir, progress, parts, only_here=only_here)
     if recipe.format != "idx":
-        make = _draw if recipe.format == "glyphs" else partial(_unzip, data_dir=data_dir, progress=progress)
-        return _load_made(recipe, make)
+        return _load_cached(recipe, data_dir, progress)
     files = {file.role: file for file in recipe.files}
     arrays: dict[str, Any] = {}
     for role, file in files.items():
@@ -148,8 +147,7 @@ def _load_chunks(
             return found
         return obtain(recipe, listed[number], data_dir, progress)[0]
 
-    loaded = [joined(manifest, part, read) if part in parts else joined(manifest, part, None) for part in PARTS]
-    (train, labels), (test, test_labels) = loaded
+    (train, labels), (test, test_labels) = (joined(manifest, part, read if part in parts else None) for part in PARTS)
     names = names_beside(path, content) if len(test) else ()
     return Dataset(train, labels, test, test_labels, recipe.mean, names if len(names) == len(test) else ())
 
@@ -181,24 +179,24 @@ def _expanded(text: str) -> Path:
 
 def find_here(recipe: Recipe, file: RecipeFile, data_dir: str = "") -> tuple[bytes, Path] | None:
     """(verified content, path) of one file; None if this machine does not have it."""
-    folders = _folders(data_dir)
-    for folder in folders:
+    searched = (search(folder, file.contents) for folder in _folders(data_dir))
+    return _find_by_name(recipe, file, data_dir) or next(filter(None, searched), None)
+
+
+def _find_by_name(recipe: Recipe, file: RecipeFile, data_dir: str) -> tuple[bytes, Path] | None:
+    for folder in _folders(data_dir):
         for path in _usual_places(folder, recipe, file):
             with suppress(OSError):
-                known = recognise(path.read_bytes(), file.contents) if path.stat().st_size in file.contents else None
-                if known is not None:
-                    return bytes(known), path
-    return next((found for folder in folders if (found := search(folder, file.contents))), None)
+                if path.stat().st_size in file.contents and (known := recognise(path.read_bytes(), file.contents)):
+                    return known, path
+    return None
 
 
 def manifest_here(recipe: Recipe, data_dir: str = "") -> Manifest | None:
     """The manifest of a prepared data set, where it lies in one of the usual places; None where there is none."""
-    for file in recipe.files if recipe.is_chunked else ():
-        for folder in _folders(data_dir):
-            for path in _usual_places(folder, recipe, file):
-                with suppress(OSError, DataError):
-                    if path.stat().st_size == file.bytes and recognise(content := path.read_bytes(), file.contents):
-                        return parse_manifest(content, path)
+    if recipe.is_chunked and (found := _find_by_name(recipe, recipe.files[0], data_dir)):
+        with suppress(DataError):
+            return parse_manifest(*found)
     return None
 
 
@@ -207,12 +205,8 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
     if data_dir and not _expanded(data_dir).exists():
         _say_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
     found = find_here(recipe, file, data_dir)
-    is_elsewhere = found is not None and not found[1].is_relative_to(_expanded(data_dir))
-    if (
-        data_dir
-        and (is_elsewhere or (found is None and file.urls))
-        and any(_complaints(_expanded(data_dir), recipe, file))
-    ):
+    is_from_elsewhere = not found[1].is_relative_to(_expanded(data_dir)) if found else bool(file.urls)
+    if data_dir and is_from_elsewhere and any(_complaints(_expanded(data_dir), recipe, file)):
         _say_once(
             f"{recipe.name}: ignored the files in {data_dir} that have the right names, but the wrong "
             "content: they are damaged, or another data set; for images of your own write a recipe: "
@@ -268,15 +262,12 @@ def _complaints(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]
             try:
                 if place != path and len(file.contents) == 1 and place.exists():
                     yield f"{place} is there, but is not used: only the packed {path.name} can be verified"
+                elif place.is_file() and (size := place.stat().st_size) != expected:
+                    yield f"{place} has the right name, but {size:,} bytes and not {expected:,}"
                 elif place.is_file():
                     with place.open("rb") as opened:
-                        size = opened.seek(0, io.SEEK_END)
-                        opened.seek(0)
-                        digest = hashlib.file_digest(opened, "sha256").hexdigest() if size == expected else ""
-                    if digest:
-                        yield f"{place} has the right size and another sha256: {digest}"
-                    else:
-                        yield f"{place} has the right name, but {size:,} bytes and not {expected:,}"
+                        digest = hashlib.file_digest(opened, "sha256").hexdigest()
+                    yield f"{place} has the right size and another sha256: {digest}"
             except OSError as error:
                 yield f"{place} cannot be read ({error.strerror})"
 
@@ -310,32 +301,28 @@ def _say_once(text: str) -> None:
 # -- Images that take long to make -------------------------------------------------------------------------
 
 
-Made = tuple[NDArray[np.uint8], NDArray[Any], int]  # images, labels, number of training samples among them
-
-
-def _load_made(recipe: Recipe, make: Callable[[Recipe], Made]) -> Dataset:
-    """The result of `make`, from the cache if possible. A cached file holds pixels, labels, and the SHA-256 of both."""
+def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
+    """Drawn or unzipped images, from the cache if possible. A cached file holds pixels, labels, and their SHA-256."""
     samples, train = recipe.train_samples + recipe.test_samples, recipe.train_samples
     size = samples * (math.prod(recipe.shape) + 1)
     path = cache_folder() / f"{recipe.name}-{_key(recipe)}.bin"
     content = _read_verified(path, size)
     if content is None:
-        images, labels, train = make(recipe)
+        if recipe.format == "glyphs":
+            images, labels = draw_glyphs(recipe)
+        else:
+            images, labels, train = _unzip(recipe, data_dir, progress)
         content, samples = images.tobytes() + labels.astype(np.uint8).tobytes(), len(labels)
         if len(content) == size:  # else the recipe's counts are wrong: not cached, so that every start reports it
             with suppress(OSError):  # without a cache every start takes some seconds longer, no more
                 write_atomically(path, content + hashlib.sha256(content).digest(), durable=False)
     values = np.frombuffer(content, dtype=np.uint8)
-    images, labels = values[:-samples].reshape(-1, *recipe.shape), values[-samples:].astype(np.uint16)
-    return Dataset(images[:train], labels[:train], images[train:], labels[train:], recipe.mean)
+    images, classes = values[:-samples].reshape(-1, *recipe.shape), values[-samples:].astype(np.uint16)
+    return Dataset(images[:train], classes[:train], images[train:], classes[train:], recipe.mean)
 
 
-def _draw(recipe: Recipe) -> Made:
-    return *draw_glyphs(recipe), recipe.train_samples
-
-
-def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> Made:
-    """Read the pictures of all zip files. Raises DataError.
+def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[Inputs, NDArray[Any], int]:
+    """(images, labels, how many of them are for training) of all zip files. Raises DataError.
 
     Training and test samples are shuffled separately, because zip files hold one class after the other.
     """

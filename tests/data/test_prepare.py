@@ -180,3 +180,23 @@ def test_names_of_other_data_are_not_used(pictures: Path, tmp_path: Path) -> Non
     assert load_dataset(recipe, str(out)).test_names == ()
     (out / NAMES).unlink()
     assert load_dataset(recipe, str(out)).test_names == ()
+
+
+def test_work_after_a_half_written_line_of_the_journal_is_kept(pictures: Path, tmp_path: Path) -> None:
+    """A full disk cuts a line short. The lines of the next attempt must not be joined to it."""
+    out, planned = tmp_path / "out", plan(open_source(pictures), ImageOptions(size=(8, 8)))
+
+    def interrupt_after(items: int) -> None:
+        def report(done: int, total: int) -> None:
+            if done >= items:
+                raise KeyboardInterrupt
+
+        with pytest.raises(KeyboardInterrupt):
+            prepare(planned, out, "test", report)
+
+    interrupt_after(5)
+    journal = out / preparing.JOURNAL
+    journal.write_bytes(journal.read_bytes()[:-20])
+    interrupt_after(60)
+    planned.source.reader.pixels = lambda *_: pytest.fail("decoded again")  # type: ignore[method-assign]
+    assert prepare(planned, out, "test") == prepared(pictures, tmp_path / "calm")

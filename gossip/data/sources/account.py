@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +65,7 @@ def line_of(kind: str, count: int, names: Sequence[str]) -> str:
     return f"{kind}: {count:,} ({some(names)})"
 
 
-def some(names: Sequence[str]) -> str:
+def some(names: Iterable[str]) -> str:
     """The first few names, each once, without characters that a terminal would obey."""
     shown = [*dict.fromkeys(names)]
     text = ", ".join(shown[:NAMES_SHOWN]) + " ..." * (len(shown) > NAMES_SHOWN)

@@ -6,7 +6,6 @@ import gzip
 import io
 import re
 import struct
-import zlib
 from collections.abc import Mapping, Sequence
 from math import isqrt
 from tokenize import TokenError
@@ -197,10 +196,7 @@ def _pairs(arrays: Mapping[str, Any], name: str) -> list[Part]:
 
 def from_idx(tree: Tree, names: Sequence[str]) -> Source:
     """Files of the MNIST family, such as train-images-idx3-ubyte and train-labels-idx1-ubyte.gz. Raises DataError."""
-    arrays = {}
-    for name in names:
-        key = name.casefold().replace("t10k", "test")
-        arrays[key] = _idx_array(tree.read(name), name)
+    arrays = {name.casefold().replace("t10k", "test"): _idx_array(tree.read(name), name) for name in names}
     return from_arrays(_pairs(arrays, ", ".join(names)), "images")
 
 
@@ -213,7 +209,7 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
         if zero or kind not in IDX_TYPES:
             raise DataError(f"{name}: not an idx file")
         return np.frombuffer(content, IDX_TYPES[kind], offset=4 + 4 * dimensions).reshape(sizes)
-    except (OSError, EOFError, ValueError, struct.error, zlib.error) as error:
+    except DAMAGE as error:
         raise DataError(f"{name}: a damaged idx file; copy or download it again") from error
 
 

@@ -18,8 +18,9 @@ from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST
 from gossip.util.text import normalised
 
 EPOCH = "1970-01-01"
-MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-OTHER_MONTHS = {"mär": 3, "mrz": 3, "mai": 5, "okt": 10, "dez": 12}  # in German
+ENGLISH = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+GERMAN = {"mär": 3, "mrz": 3, "mai": 5, "okt": 10, "dez": 12}
+MONTHS = {word: number for number, word in enumerate(ENGLISH, 1)} | GERMAN
 
 CLOCK = r"(?P<hour>\d{1,2}):(?P<minute>\d\d)(:(?P<second>\d\d)([.,]\d+)?)?( ?(?P<half>[ap])\.?m\.?)?"
 TIME = rf"([t ,]+{CLOCK}( ?(z|utc|gmt|[+-]\d\d:?(\d\d)?))?)?"
@@ -75,9 +76,8 @@ def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NU
     votes: dict[Order, int] = {each: ways[each] for each in ORDERS if ways[each]}
     if order is None:
         # With strokes as Americans write, if nothing tells; else as nearly everybody does.
-        order = (
-            max(votes, key=votes.__getitem__) if votes else ORDERS[max(marks, key=marks.__getitem__, default="") == "/"]
-        )
+        usual = ORDERS[max(marks, key=marks.__getitem__, default="") == "/"]
+        order = max(votes, key=votes.__getitem__, default=usual)
         is_settled = bool(votes) or not is_open or [*marks] == ["."]
     else:
         order, is_settled = max((order, *ORDERS), key=ways.__getitem__), True
@@ -106,11 +106,8 @@ def _parts(cell: str) -> Parts | None:
             if way == "in numbers":
                 a, b = int(part["a"]), int(part["b"])
                 return (part["mark"], year, a, b, hours) if 0 < min(a, b) <= 12 and max(a, b) <= 31 else None
-            word = part.get("word", "")
-            month = OTHER_MONTHS.get(word) or (
-                MONTHS.index(word) + 1 if word in MONTHS else int(part.get("month") or 0)
-            )
-            return (way, year, month, int(part["day"] or 1), hours) if _day_number(year, month, 1) else None
+            month = MONTHS.get(part["word"], 0) if "word" in part else int(part["month"])
+            return (way, year, month, int(part["day"] or 1), hours) if year and 1 <= month <= 12 else None
     return None
 
 
@@ -131,12 +128,7 @@ def _numbers(parts: Parts, order: Order) -> tuple[float, float]:
         return np.nan, hours
     if way in MARKS and (month > 12 or (order == "day/month" and day <= 12)):
         month, day = day, month
-    number = _day_number(year, month, day)
-    return (np.nan if number is None else float(number - date.fromisoformat(EPOCH).toordinal())), hours
-
-
-def _day_number(year: int, month: int, day: int) -> int | None:
     try:
-        return date(year, month, day).toordinal()
+        return float((date(year, month, day) - date.fromisoformat(EPOCH)).days), hours
     except ValueError:
-        return None
+        return np.nan, hours

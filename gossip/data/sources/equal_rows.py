@@ -35,11 +35,8 @@ def held_out_by_content(source: Source, share: float, class_least: int) -> set[i
         repeated = [item.name for item, draw in zip(source.items, draws, strict=True) if copies[draw] > 1]
         source.odd.add("repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated)
         return None
-    by_class: dict[str, list[int]] = {}
-    for item, draw in zip(source.items, draws, strict=True):
-        by_class.setdefault(item.label, []).append(draw)
     held_out = {draw for draw in copies if draw < share * 2**64}
-    large = [each for each in by_class.values() if len(each) >= class_least]
+    large = [[draws[n] for n in each] for each in source.by_class(range(count)).values() if len(each) >= class_least]
     held_out |= {min(each) for each in large}
     held_out -= {max(each) for each in large if held_out.issuperset(each)}
     if len(held_out) == len(copies):

@@ -97,8 +97,8 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
         return []
     if (dates := dates_of(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
-    read, day = f"{title} as {dates.order}" if dates.order else title, float(dates.days[0])
-    return [(f"hour({read})", 0.0, 24.0) if np.isnan(day) else (f"days({read} - {EPOCH})", day - 365, day + 365)]
+    (days, _, _, hour), day = date_names(title, dates), float(dates.days[0])
+    return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
 
 
 def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], table: str) -> NDArray[np.float64]:

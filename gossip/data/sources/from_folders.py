@@ -69,10 +69,10 @@ class Folders:
         are_meant = any(map(self._is_known, inside)) or (is_only_way and inside.keys() <= self._in_both)
         if not are_meant and self._are_anonymous(0):
             raise DataError(
-                f"the folders {some([*inside])} look like dates, devices or single items, not classes; sort the "
+                f"the folders {some(inside)} look like dates, devices or single items, not classes; sort the "
                 f"pictures into a folder per class, or add a table of labels; if they are classes: {self._option(0)}"
             )
-        if inner := self._names(1):
+        if inner := self._inside(1):
             option = self._option(1) if self._is_nested() else "--label folder:-1"
             why = f"each with all its subfolders ({some(inner)}); for those as classes: {option}"
             if not any(map(self._is_known, inside)) and self._is_nested() and not self._are_anonymous(1):
@@ -86,8 +86,8 @@ class Folders:
                     return items
         labels = {folder: steps[0][1] for folder, steps in self._steps.items() if steps}
         levels = " or ".join(map(str, sorted({steps[0][0] for steps in self._steps.values() if steps})))
-        passed = f"; not classes: {some([*self._passed])}" * bool(self._passed)
-        odd.classes_from = f"the folders at level {levels} ({some([*inside])}), {why}{passed}"
+        passed = f"; not classes: {some(self._passed)}" * bool(self._passed)
+        odd.classes_from = f"the folders at level {levels} ({some(inside)}), {why}{passed}"
         if False in self._held_out.values():
             unsplit = [folder for folder in labels if folder not in self._held_out]
             odd.classes_from += f"; taken for training data too: {some(unsplit)}" * bool(unsplit)
@@ -114,12 +114,12 @@ class Folders:
                     self._held_out[folder] = any(said)
         if not labels:
             raise DataError(
-                f"--label {option}: no picture lies so deep; they are in {some([*self._sizes]) or 'no folder'}"
+                f"--label {option}: no picture lies so deep; they are in {some(self._sizes) or 'no folder'}"
             )
         classes = {label for folder, label in labels.items() if folder not in self._dropped}
         bins = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
         odd.add("bins and the like, read because of --label; move them away to leave them out", *bins)
-        odd.classes_from = f"the folders that --label {option} names ({some([*labels.values()])})"
+        odd.classes_from = f"the folders that --label {option} names ({some(labels.values())})"
         return self._items(labels, odd)
 
     def label_as_known(self, root: str, odd: Oddities) -> list[Item]:
@@ -129,7 +129,7 @@ class Folders:
             names = [name for _, name in reversed(self._steps_of(folder))]
             found = next(filter(None, (same_class(name, self._known) for name in (*names, root))), "")
             labels[folder] = found or next((name for name in names if part_of(name) is None), root)
-        odd.classes_from = f"the name of the pictures' folder ({some([*labels.values()])})"
+        odd.classes_from = f"the name of the pictures' folder ({some(labels.values())})"
         return self._items(labels, odd)
 
     def _label_crossed(self, odd: Oddities) -> list[Item]:
@@ -139,8 +139,8 @@ class Folders:
         if any(self._is_known(f"{steps[0][1]} {steps[1][1]}") for steps in self._steps.values() if steps[1:]):
             return self.label_at(both.removeprefix("--label "), odd)
         raise DataError(
-            f"two levels of folders could be the classes; add {outer} for {some(self._names(0))}, or {inner} for the "
-            f"subfolders {some(self._names(1))}, or {both} for each pair"
+            f"two levels of folders could be the classes; add {outer} for {some(self._inside(0))}, or {inner} for the "
+            f"subfolders {some(self._inside(1))}, or {both} for each pair"
         )
 
     def _items(self, labels: Mapping[str, str], odd: Oddities) -> list[Item]:
@@ -215,14 +215,9 @@ class Folders:
         inner = {folder: split_named(steps[1][1]) for folder, steps in self._steps.items() if steps[1:]}
         if {False, True} <= {*inner.values()}:
             self._held_out |= {folder: part for folder, part in inner.items() if part is not None}
-        trained, tested = (
-            {
-                steps[0][1]
-                for folder, steps in self._steps.items()
-                if steps and self._held_out.get(folder, False) == part
-            }
-            for part in (False, True)
-        )
+        outermost = {folder: steps[0][1] for folder, steps in self._steps.items() if steps}
+        trained = {name for folder, name in outermost.items() if not self._held_out.get(folder)}
+        tested = {name for folder, name in outermost.items() if self._held_out.get(folder)}
         if len(tested) == 1 and not same_class(min(tested), [*trained]) and not self._is_known(min(tested)):
             self._drop(lambda steps: steps[0][1] in tested)
 
@@ -245,9 +240,6 @@ class Folders:
             if steps[at:]:
                 inside.setdefault(steps[at][1], set()).update(name for _, name in steps[at + 1 : at + 2])
         return inside
-
-    def _names(self, at: int) -> list[str]:
-        return [*self._inside(at)]
 
     def _is_nested(self) -> bool:
         """Whether each outermost folder has subfolders, and these hold nearly all pictures."""

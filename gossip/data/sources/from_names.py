@@ -11,6 +11,7 @@ from gossip.data.sources.parts import part_of
 from gossip.data.sources.source import Item, Oddities
 
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
+LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
 TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
 FROM_DEVICES = re.compile(  # how cameras, scanners and programs begin a name that says nothing
     r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
@@ -37,9 +38,8 @@ def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = 
     labels = {name: _before_dot(stem := PurePosixPath(name).stem) or _before_number(stem) for name in names}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
-    odd.classes_from = f"the names of the files ({some(classes)})" + ", since no folders or table give any" * (
-        not is_wanted
-    )
+    why = "" if is_wanted else ", since no folders or table give any"
+    odd.classes_from = f"the names of the files ({some(classes)}){why}"
     are_all = all(label or part_of(name.rpartition("/")[0]) for name, label in labels.items())
     is_plausible = are_all and len(classes) * 2 <= len(items) and not any(map(FROM_DEVICES.match, classes))
     have_dots = are_all and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
@@ -56,14 +56,8 @@ def _before_dot(stem: str) -> str:
 
 def _before_number(stem: str) -> str:
     """cat for "cat_12", "cat 12" and "cat (12)"; "" for a name without a number or a word before it."""
-    bare = stem.removesuffix(")")
-    end = len(bare)
-    while end and bare[end - 1].isdecimal():
-        end -= 1
-    has_brackets = bare != stem
-    if end == len(bare) or (has_brackets and bare[end - 1 : end] != "("):
-        return ""
-    before = bare[: end - has_brackets]
+    number = LAST_NUMBER.search(stem)
+    before = stem[: number.start()] if number else ""
     label = before.rstrip(" ._-")
     if before[len(label) :].startswith(("-_", "- ", "--")):  # a sign, and then what separates: CD4-_12
         label += "-"

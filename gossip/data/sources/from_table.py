@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from pathlib import PurePosixPath
 
 from gossip.data.sources.parts import PARTS, part_of
@@ -40,10 +41,8 @@ def label_by_table(rows: Rows, pictures: Sequence[str], table: str, odd: Odditie
     beside = [name for name in pictures if name.startswith(f"{folder}/")] if folder else []
     of_part = [name for name in pictures if part_of(name) is part] if part is not None else []
     found = (_label_among(rows, some, table, odd, wanted) for some in (beside, of_part, pictures) if some)
-    return [
-        item if item.is_held_out is not None else item._replace(is_held_out=part)
-        for item in next(filter(None, found), [])
-    ]
+    items: list[Item] = next(filter(None, found), [])
+    return [item if item.is_held_out is not None else item._replace(is_held_out=part) for item in items]
 
 
 def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bool:
@@ -51,10 +50,10 @@ def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bo
 
     Whole numbers may be anything, and do so only below a heading that speaks of files.
     """
-    files = _Names(pictures) if pictures else None
-    for cells in zip(*rows, strict=True) if files else ():
+    find = cache(_Names(pictures).find)
+    for cells in zip(*rows, strict=True) if pictures else ():
         different = {*cells[:SAMPLED]}
-        found = {cell for cell in different if files and files.find(cell)}
+        found = {cell for cell in different if find(cell)}
         speaks = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
         if len(found) > FOUND_LEAST * len(different) and (speaks or not all(map(str.isdecimal, found))):
             return True
@@ -62,8 +61,8 @@ def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bo
 
 
 def _label_among(rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str) -> list[Item]:
-    files = _Names(pictures)
-    found = [[files.find(row[column]) for row in rows] for column in range(len(rows[0]))]
+    find = cache(_Names(pictures).find)
+    found = [[find(row[column]) for row in rows] for column in range(len(rows[0]))]
     counts = [len({*names} - {None}) for names in found]  # a column of numbers may name 0.jpg again and again
     column = max(range(len(counts)), key=counts.__getitem__)
     cells = len({row[column] for row in rows}) - 1
@@ -229,7 +228,6 @@ class _Names:
     def __init__(self, pictures: Sequence[str]) -> None:
         self._by_end: dict[str, str | None] = {}  # None: several end so
         self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, from which a spreadsheet takes the zeros
-        self._found: dict[str, str | None] = {"": None}  # by cell
         for picture in pictures:
             for end in _ends(picture.casefold()):
                 for spelling in (end, str(PurePosixPath(end).with_suffix(""))):
@@ -239,11 +237,6 @@ class _Names:
                 self._by_number[number] = picture if self._by_number.get(number, picture) == picture else None
 
     def find(self, cell: str) -> str | None:
-        if cell not in self._found:
-            self._found[cell] = self._find(cell)
-        return self._found[cell]
-
-    def _find(self, cell: str) -> str | None:
         text = cell.casefold().replace("\\", "/").removeprefix("file://")
         if not text or len(text) > 4096:
             return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from gossip.data.images import DAMAGE, Fit, Shape, picture_content
+from gossip.data.images import DAMAGE, picture_content
 from gossip.data.sources.arrays import as_pixels, as_words
-from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Source
+from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Selection, Source
 from gossip.errors import DataError, cause
 
 CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
@@ -46,7 +45,7 @@ def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
         reader, stamp = _opened(photo, items[-1].name)
         readers.append(reader)
         mark.update(hashlib.sha256(stamp).digest() + repr(items[-1]).encode())
-    source = Source(items, _OneEach(readers))
+    source = Source(items, Selection(readers, [0] * len(readers)))
     source.odd.found, source.odd.classes_from = len(items), "the labels that were given"
     return source, mark.digest()
 
@@ -92,19 +91,3 @@ def _opened(photo: Listed, name: str) -> tuple[Reader, bytes]:
     except (OSError, ValueError) as error:
         raise DataError(f"{name}: cannot be read ({cause(error)}); expected the path of a picture file") from error
     return Pictures(lambda _: picture_content(path), [name]), repr((path, found.st_size, found.st_mtime_ns)).encode()
-
-
-class _OneEach:
-    """Reads items that each have a reader of their own."""
-
-    def __init__(self, readers: Sequence[Reader]) -> None:
-        self._readers = readers
-
-    def shape(self, number: int) -> Shape:
-        return self._readers[number].shape(0)
-
-    def content(self, number: int) -> bytes:
-        return self._readers[number].content(0)
-
-    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
-        return np.asarray(self._readers[number].pixels(0, shape, fit), np.uint8)

@@ -33,13 +33,13 @@ from gossip.data.sources.parts import PARTS
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.scaling import Column, fills_image, images_of, scaled
 from gossip.data.sources.source import Item, Oddities, Pixels, Source
+from gossip.data.sources.spreadsheets import HEADED_WITHIN
 from gossip.data.sources.text_table import SNIFFED_ROWS, Rows, are_names
 from gossip.errors import DataError
 
 CLASSES_MOST = 65_536  # a label is one uint16
 QUANTITY_FROM = 1000  # different numbers as labels, from which on they may be a quantity
 CODES_MOST = 10  # different numbers in the first column of a table without names, which then may be its label
-HEADED_WITHIN = 20  # rows: above the columns' names there may be a title
 COUNTS = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}  # headings of row numbers
 NUMBERS = {"no", "nr", "num", "number", "nummer", "key"}  # the last word of others: customer_no
 NO_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}  # end so, too
@@ -62,8 +62,10 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
     label = _label(heads, cells, name, odd, wanted)
     labels = labels_of(as_text(cells[label]), name, odd)
     titles = _titles(heads)
-    held_out = _held_out(heads, cells, label)
-    numbers, dates, words = _columns(heads, titles, cells, label, name, odd)
+    splits = [number for number, head in enumerate(heads) if number != label and _are_parts(head, cells[number])]
+    inputs = [number for number in range(len(heads)) if number != label and number not in splits]
+    held_out = [PARTS.get(cell.casefold()) for cell in as_text(cells[splits[0]])] if splits else [None] * len(labels)
+    numbers, dates, words = _columns(heads, titles, cells, inputs, name, odd)
     has_some = np.zeros(len(labels), bool)  # the others are units below the names, a sum or a remark at the end
     for values in numbers.values():
         has_some |= np.isfinite(values)
@@ -90,23 +92,19 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
             if title in numbers:
                 values = numbers.pop(title)
                 values = values if len(kept) == len(labels) else values[kept]
-                odd.add_of_features(
-                    f"missing cells of {name}, taken as the middle of their column's range",
-                    *[title] * int(np.isnan(values).sum()),
-                )
+                missing = [title] * int(np.isnan(values).sum())
+                odd.add_of_features(f"missing cells of {name}, taken as the middle of their column's range", *missing)
                 yield from of_numbers(title, values)
             elif title in dates:
                 read = dates[title]
                 some = of_dates(title, read._replace(days=read.days[kept], hours=read.hours[kept]))
-                odd.add_of_features(
-                    f"columns of {name} with the same date in all rows, left out", *([] if some else [title])
-                )
+                if not some:
+                    odd.add_of_features(f"columns of {name} with the same date in all rows, left out", title)
                 yield from some
             elif title in words:
                 some = of_words(title, [words[title][number] for number in kept.tolist()])
-                odd.add_of_features(
-                    f"columns of {name} whose words tell nothing of other rows, left out", *([] if some else [title])
-                )
+                if not some:
+                    odd.add_of_features(f"columns of {name} whose words tell nothing of other rows, left out", title)
                 yield from some
 
     columns, images = images_of(features())
@@ -114,10 +112,7 @@ def from_columns(heads: Sequence[str], cells: Columns, name: str, odd: Oddities,
         raise DataError(f"{name}: no column to learn from apart from the label")
 
     def own_cells() -> dict[str, list[str]]:
-        others = (
-            number for number, head in enumerate(heads) if number != label and not _are_parts(head, cells[number])
-        )
-        return {titles[number]: [*map(as_text(cells[number]).__getitem__, kept.tolist())] for number in others}
+        return {titles[number]: [*map(as_text(cells[number]).__getitem__, kept.tolist())] for number in inputs}
 
     return Source(items, Pixels(images), odd, columns, titles[label], own_cells, "float32")
 
@@ -203,17 +198,16 @@ def _titles(heads: Sequence[str]) -> list[str]:
 
 
 def _columns(
-    heads: Sequence[str], titles: Sequence[str], columns: Columns, label: int, name: str, odd: Oddities
+    heads: Sequence[str], titles: Sequence[str], columns: Columns, inputs: Sequence[int], name: str, odd: Oddities
 ) -> tuple[dict[str, NDArray[np.float64]], dict[str, Dates], dict[str, Sequence[str]]]:
-    """The columns to learn from by title: those of numbers, NaN where one is missing, of dates, and of words."""
+    """The columns at `inputs` by title: those of numbers, NaN where one is missing, of dates, and of words."""
     numbers: dict[str, NDArray[np.float64]] = {}
     dates: dict[str, Dates] = {}
     words: dict[str, Sequence[str]] = {}
-    texts = {title: cells for title, cells in zip(titles, columns, strict=True) if not isinstance(cells, np.ndarray)}
-    meant = by_decimal_comma({title: cells for title, cells in texts.items() if title != titles[label]})
-    for number, (title, cells) in enumerate(zip(titles, columns, strict=True)):
-        if number == label or _are_parts(heads[number], cells):
-            continue
+    texts = {titles[number]: cells for number in inputs if not isinstance(cells := columns[number], np.ndarray)}
+    meant = by_decimal_comma(texts)
+    for number in inputs:
+        title, cells = titles[number], columns[number]
         values = meant[title] if title in meant else _numbers(cells)
         if values is None:
             text = as_text(cells)
@@ -282,14 +276,6 @@ def _are_parts(head: str, cells: Cells) -> bool:
     return plain(head) in PART_WORDS and all(cell.casefold() in PARTS for cell in as_text(cells) if cell)
 
 
-def _held_out(heads: Sequence[str], columns: Columns, label: int) -> Sequence[bool | None]:
-    """Whether the table holds each row out; None where it does not say."""
-    for number, (head, cells) in enumerate(zip(heads, columns, strict=True)):
-        if number != label and _are_parts(head, cells):
-            return [PARTS.get(cell.casefold()) for cell in as_text(cells)]
-    return [None] * len(columns[0])
-
-
 def _heads(rows: Rows) -> tuple[list[str], Rows]:
     """The columns' names, "" where there are none, and the rows below. A title above the names is left out."""
     width = len(rows[0])
@@ -329,16 +315,11 @@ def _label(heads: Sequence[str], columns: Columns, name: str, odd: Oddities, wan
         if heads[guess]:
             odd.add("taken for the label, though its name does not say so (--label chooses another)", heads[guess])
         return guess
-    if not any(heads) and len(heads) - 1 in wordy and 0 not in wordy and not _may_be_codes(columns[0]):
+    if not any(heads) and len(heads) - 1 in wordy and 0 not in wordy and len({*as_text(columns[0])}) > CODES_MOST:
         odd.add("taken for the label, since it is the last (--label chooses another)", f"column {len(heads)}")
         return len(heads) - 1
     names = ", ".join(head or f"column {number + 1}" for number, head in enumerate(heads[:20]))
     raise DataError(f"{name}: which column is the label? Say it with --label NAME; it has {names}")
-
-
-def _may_be_codes(cells: Cells) -> bool:
-    """Whether a column has so few different cells that it may well be the label."""
-    return len({*as_text(cells)}) <= CODES_MOST
 
 
 def _refuse_what_is_no_class(labels: Sequence[str], title: str, name: str) -> None:

@@ -14,6 +14,7 @@ from gossip.data.sources.arrays import from_cifar, from_idx, from_npz
 from gossip.data.sources.from_pictures import UNNAMED, from_pictures, source_of
 from gossip.data.sources.from_table import SAMPLED, label_by_table, names_pictures
 from gossip.data.sources.numbers import from_columns, from_number_table
+from gossip.data.sources.parquet import from_parquet
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED, PICTURE_SUFFIXES, is_picture
 from gossip.data.sources.quick_table import BYTES_LEAST, read_columns
 from gossip.data.sources.recognising import is_parquet, is_table, parquet_files, tables_by_content
@@ -62,8 +63,6 @@ def _open(path: Path, label: str, classes: Sequence[str]) -> Source:
     if path.is_file() and path.suffix.lower() == ".npz":
         return from_npz(path.read_bytes(), path.name)
     if path.is_file() and is_parquet(path):
-        from gossip.data.sources.parquet import from_parquet
-
         return from_parquet({path.name: path}, label)
     if is_table(path):
         return _from_table(path, label)
@@ -143,8 +142,6 @@ def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
     if any(base in CIFAR_FILES[:3] for base in bases.values()) or {"meta", "train", "test"} <= {*bases.values()}:
         return from_cifar(tree, [name for name, base in bases.items() if base.startswith(CIFAR_FILES)])
     if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
-        from gossip.data.sources.parquet import from_parquet
-
         return from_parquet(files, label)
     single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
     single = single or tables_by_content(tree)

@@ -15,9 +15,9 @@ from urllib.parse import unquote
 import numpy as np
 
 from gossip.data.sources.arrays import IMAGE_WORDS
-from gossip.data.sources.from_names import part_of
 from gossip.data.sources.from_table import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
 from gossip.data.sources.numbers import as_text, from_columns
+from gossip.data.sources.parts import part_of
 from gossip.data.sources.quick_table import Cells
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.errors import DataError, MissingExtraError
@@ -47,7 +47,7 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
                 continue
             table = _read(name, path, [pictures, label])
             values = _values(table[label])
-        names, contents = _class_names(schema, label), _contents(table[pictures])
+        names, contents = _class_names(schema).get(label, []), _contents(table[pictures])
         all_names += names
         part = part_of("/".join(each for each in name.split("/") if not each.startswith(f"{label}=")))
         for row, (value, is_there) in enumerate(zip(values, contents.is_valid(), strict=True)):
@@ -168,19 +168,14 @@ def _label_column(schema: Any, name: str, wanted: str, odd: Oddities) -> str | N
     found = label_column(schema.names, wanted, name)
     if found is not None:
         return str(schema.names[found])
-    named = [each for each in schema.names if _class_names(schema, each)]
+    named = [each for each in schema.names if _class_names(schema).get(each)]
     if len(named) > 1:
         odd.add(f"column used as the label, out of {', '.join(named)} (--label chooses another)", named[0])
     return next(iter(named), None)
 
 
-def _class_names(schema: Any, column: str) -> list[str]:
-    """Of the labels 0, 1, ..., from Hugging Face's notes in the file."""
-    return _all_class_names(schema).get(column, [])
-
-
-def _all_class_names(schema: Any) -> dict[str, list[str]]:
-    """The same by column."""
+def _class_names(schema: Any) -> dict[str, list[str]]:
+    """The names of the labels 0, 1, ... by column, from Hugging Face's notes in the file."""
     try:
         features = parse_json((schema.metadata or {})[b"huggingface"])["info"]["features"]
         return {column: [*notes["names"]] for column, notes in features.items() if "names" in notes}
@@ -224,7 +219,7 @@ def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[li
             table = _read(name, path)
             if (own := _kept(table.column_names, without)) != heads:
                 raise DataError(f"{name}: has the columns {', '.join(own)}; expected {', '.join(heads)}")
-            names = _all_class_names(table.schema)
+            names = _class_names(table.schema)
             columns = [each for head, each in zip(table.column_names, table.columns, strict=True) if head in heads]
             del table  # so that each column's memory is free once it is read
             for head, parts in zip(reversed(heads), reversed(found), strict=True):

@@ -96,12 +96,9 @@ def _run(content: bytes) -> Any:
             continue
         if kind == "STOP":
             return stack[-1]
-        if kind in NUMBERS:
+        if kind in NUMBERS or kind in TEXTS:
             if isinstance(argument, int) and abs(argument) > NUMBER_MAX:
                 raise ValueError("a number of many digits")
-            stack.append(argument)
-            continue
-        if kind in TEXTS:
             stack.append(argument)
             continue
         if kind in EMPTY or kind in TUPLES or kind in ("TUPLE", "LIST", "DICT", "REDUCE"):
@@ -127,11 +124,8 @@ def _run(content: bytes) -> Any:
             memo[argument] = stack[-1]
         elif kind in ("GET", "BINGET", "LONG_BINGET"):
             stack.append(memo[argument])
-        elif kind == "APPEND":
-            last = stack.pop()
-            stack[-1].append(last)
-        elif kind == "APPENDS":
-            inner = since_mark()
+        elif kind in ("APPEND", "APPENDS"):
+            inner = since_mark() if kind == "APPENDS" else [stack.pop()]
             stack[-1].extend(inner)
         elif kind in ("SETITEM", "SETITEMS"):
             inner = since_mark() if kind == "SETITEMS" else [stack.pop(-2), stack.pop()]

@@ -11,18 +11,17 @@ import hashlib
 import json
 import shutil
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from gossip.data.chunks import (
     MANIFEST,
@@ -67,8 +66,14 @@ BURSTS = (
 
 Report = Callable[[int, int], None]
 """Called with the items done and all items."""
-Lot = tuple[bytes, dict[int, str]]
-"""A chunk's content, and why what could not be read was left out, by the place in the lot."""
+
+
+class Decoded(NamedTuple):
+    """A lot as the content of a chunk. unreadable: why items were left out, by their place in the lot."""
+
+    content: bytes
+    sha256: str
+    unreadable: dict[int, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +114,7 @@ class Plan:
 
     def seconds(self) -> float:
         """How long it will take without a backbone, about, from a few items decoded now."""
-        began, numbers = time.perf_counter(), range(0, len(self.source.items), max(1, len(self.source.items) // TIMED))
+        began, numbers = time.perf_counter(), self.source.sampled(TIMED)
         for number in numbers:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both
                 self.source.reader.pixels(number, self.shape, self.options.fit)
@@ -123,7 +128,10 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     """
     shape = _shape(source, options)
     dtype = source.dtype if source.dtype != "uint8" and shape == source.reader.shape(0) else "uint8"
-    held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
+    held_out = {number for number, item in enumerate(source.items) if item.is_held_out}
+    has_split = 0 < len(held_out) < len(source.items)
+    if not has_split or (options.held_out is not None and not classes):
+        held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
     order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
     parts: dict[Part, list[int]] = {
         "test": [number for number in order.tolist() if number in held_out],
@@ -143,51 +151,23 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
 
     What cannot be read is left out and named in the source's oddities, as are held-out copies of training pictures.
     """
-    odd, found = planned.source.odd, _Statistics(planned)
-    chunks: list[Chunk] = []
-    read: dict[Part, list[int]] = {part: [] for part in PARTS}
-    with _clear_errors(folder):
+    pool = ThreadPoolExecutor(available_cores())
+    try:
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
-        journal, done = _Journal(folder, _fingerprint(planned)), 0
-        with ThreadPoolExecutor(available_cores()) as pool:
-            try:
-                for number, result in enumerate(_in_order(planned, journal, pool)):
-                    part, picked = planned.lots[number]
-                    content, unreadable = (
-                        result if isinstance(result, tuple) else journal.finish(number, len(chunks), *result())
-                    )
-                    if content:
-                        chunks.append(found.add(part, content, journal.sha256(number)))
-                    for at, error in unreadable.items():
-                        _note_unreadable(planned.source, picked[at], error)
-                    read[part] += [item for at, item in enumerate(picked) if at not in unreadable]
-                    done += len(picked)
-                    report(done, planned.samples)
-                leaked = _leaked(planned.source, read, found.lookalikes.pairs(), pool)
-                chunks = _without(leaked, chunks, folder, planned, found) if leaked else chunks
-                held_out = [item for at, item in enumerate(read["test"]) if at not in leaked]
-                if photos := planned.source.photos:
-                    write_previews(folder, pool.map(partial(_preview, photos.reader), held_out))
-            except BaseException:
-                pool.shutdown(cancel_futures=True)
-                raise
-        manifest, source = found.manifest(chunks), planned.source
-        if found.are_photos and not source.items[held_out[0]].is_held_out:
-            odd.add(BURSTS, *in_bursts(source.items, (source.photos or source).reader, read["train"], held_out))
-        if odd.found:
-            trained = {planned.source.items[number].label for number in read["train"]}
-            untrained = (name for name in planned.source.classes if name not in trained)
-            odd.add("classes without a picture to train on", *untrained)
-        account = odd.account(sum(chunk.samples for chunk in chunks))
-        write_atomically(folder / ACCOUNT, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
+        manifest, names = _write_chunks(planned, folder, pool, report)
+        account = planned.source.odd.account(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        names = [planned.source.items[number].name for number in held_out]
+        write_atomically(folder / ACCOUNT, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
-        journal.remove()
+        (folder / JOURNAL).unlink(missing_ok=True)
         for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
             half_written.unlink()
+    except OSError as error:
+        raise DataError(f"{folder}: cannot be written ({cause(error)}); what is finished there is kept") from error
+    finally:
+        pool.shutdown(cancel_futures=True)
     return recipe_of(manifest, content, name, planned.options, planned.source.photos)
 
 
@@ -219,27 +199,22 @@ def recipe_of(
 
 def _shape(source: Source, options: ImageOptions) -> Shape:
     """One for all: their own where they are small and alike, else a square that a CPU can train on."""
-    count = len(source.items)
-    numbers, shapes = range(0, count, max(1, count // SAMPLED)), []
-    for number in numbers:
-        with contextlib.suppress(DataError):  # named later
-            shapes.append(source.reader.shape(number))
+    shapes = source.shapes(SAMPLED)
     if not shapes:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
-    channels = {True: 1, False: 3}.get(options.is_grey) if options.is_grey is not None else 0
-    channels = channels or max(shape[2] for shape in shapes)
-    if channels == 3 and options.is_grey is None and not source.columns and _are_grey(source, numbers):
-        channels = 1
+    if options.is_grey is None:
+        channels = max(shape[2] for shape in shapes)
+        if channels == 3 and not source.columns and _are_grey(source, source.sampled(SAMPLED)):
+            channels = 1
+    else:
+        channels = 1 if options.is_grey else 3
     if options.size is not None:
         return *options.size, channels
-    if (
-        source.columns
-        or source.dtype == "float32"
-        or (len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE)
-    ):
+    are_small_and_alike = len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE
+    if source.columns or source.dtype == "float32" or are_small_and_alike:
         return *shapes[0][:2], channels
     shorter = sorted(min(shape[:2]) for shape in shapes)[len(shapes) // 2]
-    side = min(SIDE_OF_MANY if count >= MANY else SIDE, max(8, shorter))
+    side = min(SIDE_OF_MANY if len(source.items) >= MANY else SIDE, max(8, shorter))
     return side, side, channels
 
 
@@ -254,23 +229,14 @@ def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
 
 
 def _held_out(source: Source, options: ImageOptions) -> set[int]:
-    """The numbers of the items to test with: what the source says, else the same share of each class, by chance."""
-    said = {number for number, item in enumerate(source.items) if item.is_held_out}
-    if said and len(said) < len(source.items) and options.held_out is None:
-        return said
+    """The items to test with, where the source does not say: the same share of each class, by chance."""
     count = len(source.items)
     share = options.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
-    by_class: dict[str, list[int]] = {}
-    for number in np.random.RandomState([options.seed, 1]).permutation(count).tolist():
-        by_class.setdefault(source.items[number].label, []).append(number)
+    by_class = source.by_class(np.random.RandomState([options.seed, 1]).permutation(count).tolist())
     few = [f"{label} ({len(numbers)})" for label, numbers in by_class.items() if len(numbers) < HELD_OUT_FROM]
     source.odd.add("classes with hardly any samples, of which none is held out", *few)
-    return {
-        number
-        for numbers in by_class.values()
-        if len(numbers) >= HELD_OUT_FROM
-        for number in numbers[: max(1, round(share * len(numbers)))]
-    }
+    large = [numbers for numbers in by_class.values() if len(numbers) >= HELD_OUT_FROM]
+    return {number for numbers in large for number in numbers[: max(1, round(share * len(numbers)))]}
 
 
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
@@ -280,17 +246,12 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     features the content decides where it can, so copies are on one side, at other members too. Swarms of earlier
     versions have no such features, so their members keep their split.
     """
-    said = {number for number, item in enumerate(source.items) if item.is_held_out}
-    if said and len(said) < len(source.items):
-        return said
     is_table = dtype == "float32" and not source.photos
     if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
         return by_content
     draws = [_draw(source, number) for number in range(len(source.items))]
     held_out = {number for number, draw in enumerate(draws) if draw < HELD_OUT * 2**32}
-    by_class: dict[str, list[int]] = {}
-    for number in sorted(range(len(draws)), key=draws.__getitem__):
-        by_class.setdefault(source.items[number].label, []).append(number)
+    by_class = source.by_class(sorted(range(len(draws)), key=draws.__getitem__))
     held_out |= {numbers[0] for numbers in by_class.values() if len(numbers) >= HELD_OUT_FROM}
     if len(draws) > 1 and not held_out:
         return {draws.index(min(draws))}
@@ -324,18 +285,43 @@ def _fingerprint(planned: Plan) -> str:
 # -- The work ----------------------------------------------------------------------------------------------------------
 
 
-def _in_order(planned: Plan, journal: _Journal, pool: ThreadPoolExecutor) -> Iterator[Lot | Callable[[], Lot]]:
-    """What is finished of each lot, or what finishes it. The next lots are decoded while the caller writes one."""
-    ahead: deque[Lot | Callable[[], Lot]] = deque()
-    for number, (_, picked) in enumerate(planned.lots):
-        ahead.append(journal.finished(number) or _decoding(planned, picked, pool))
-        if len(ahead) > AHEAD:
-            yield ahead.popleft()
-    yield from ahead
+def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
+    """Returns their manifest, and the names of the held-out samples. Raises DataError, OSError."""
+    source, found, done = planned.source, _Statistics(planned), 0
+    journal = _Journal(folder, _fingerprint(planned))
+    chunks: list[Chunk] = []
+    read: dict[Part, list[int]] = {part: [] for part in PARTS}
+    for number, lot in enumerate(_in_order(planned, journal, pool)):
+        part, picked = planned.lots[number]
+        if not isinstance(lot, Decoded):
+            lot = _joined(planned, picked, [*lot])
+            journal.finish(number, len(chunks), lot)
+        if lot.content:
+            chunks.append(found.add(part, lot.content, lot.sha256))
+        for at, error in lot.unreadable.items():
+            _note_unreadable(source, picked[at], error)
+        read[part] += [item for at, item in enumerate(picked) if at not in lot.unreadable]
+        done += len(picked)
+        report(done, planned.samples)
+    if leaked := _leaked(source, read, found.lookalikes.pairs(), pool):
+        chunks = _without(leaked, chunks, folder, planned)
+        read["test"] = [item for at, item in enumerate(read["test"]) if at not in leaked]
+    if source.photos:
+        write_previews(folder, pool.map(partial(_preview, source.photos.reader), read["test"]))
+    manifest = found.manifest(chunks, read)
+    if found.are_photos and not source.items[read["test"][0]].is_held_out:
+        source.odd.add(BURSTS, *in_bursts(source.items, (source.photos or source).reader, read["train"], read["test"]))
+    if source.odd.found:
+        trained = source.by_class(read["train"])
+        source.odd.add("classes without a picture to train on", *(c for c in source.classes if c not in trained))
+    return manifest, [source.items[number].name for number in read["test"]]
 
 
-def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) -> Callable[[], Lot]:
-    """Begins to decode a chunk. What is returned waits for its content, and what could not be read, with its reason."""
+def _in_order(planned: Plan, journal: _Journal, pool: ThreadPoolExecutor) -> Iterator[Decoded | Iterator[Inputs | str]]:
+    """Each lot if it is finished, else its images as they are decoded, with a reason in place of an unreadable one.
+
+    The next lots are decoded while the caller writes one: Pillow does not hold the interpreter.
+    """
 
     def pixels(number: int) -> Inputs | str:
         try:
@@ -343,8 +329,21 @@ def _decoding(planned: Plan, picked: Sequence[int], pool: ThreadPoolExecutor) ->
         except DataError as error:
             return str(error)
 
-    coming = pool.map(pixels, picked)  # Pillow decodes without holding the interpreter
-    return lambda: _joined(planned, picked, list(coming))
+    ahead: deque[Decoded | Iterator[Inputs | str]] = deque()
+    for number, (_, picked) in enumerate(planned.lots):
+        ahead.append(journal.finished(number) or pool.map(pixels, picked))
+        if len(ahead) > AHEAD:
+            yield ahead.popleft()
+    yield from ahead
+
+
+def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str]) -> Decoded:
+    unreadable = {at: result for at, result in enumerate(results) if isinstance(result, str)}
+    images = [result.tobytes() for result in results if not isinstance(result, str)]
+    numbers = {label: number for number, label in enumerate(planned.classes)}
+    labels = [numbers[planned.source.items[item].label] for at, item in enumerate(picked) if at not in unreadable]
+    content = b"".join([*images, np.array(labels, "<u2").tobytes()])
+    return Decoded(content, hashlib.sha256(content).hexdigest() if content else "", unreadable)
 
 
 def _note_unreadable(source: Source, number: int, error: str) -> None:
@@ -379,7 +378,7 @@ def _leaked(
     return {at - trained for at in places}
 
 
-def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan, found: _Statistics) -> list[Chunk]:
+def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
     """Write the held-out chunks, which are the last ones, again without the samples at these places."""
     kept, first = [chunk for chunk in chunks if chunk.part == "train"], 0
     for number in range(len(kept), len(chunks)):
@@ -387,7 +386,6 @@ def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan,
         (folder / chunk_name(number)).unlink()
         stays = np.array([first + at not in leaked for at in range(len(labels))])
         first += len(labels)
-        found.remove_held_out(labels[~stays])
         if content := images[stays].tobytes() + labels[stays].tobytes():
             write_atomically(folder / chunk_name(len(kept)), content, durable=False)
             digest = hashlib.sha256(content).hexdigest()
@@ -402,18 +400,6 @@ def _preview(photos: Reader, number: int) -> bytes:
         return b""
 
 
-def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str]) -> Lot:
-    images = [result for result in results if not isinstance(result, str)]
-    numbers = {label: number for number, label in enumerate(planned.classes)}
-    labels = [
-        numbers[planned.source.items[number].label]
-        for number, result in zip(picked, results, strict=True)
-        if not isinstance(result, str)
-    ]
-    content = b"".join([*(image.tobytes() for image in images), np.array(labels, "<u2").tobytes()])
-    return content, {at: result for at, result in enumerate(results) if isinstance(result, str)}
-
-
 class _Statistics:
     """What the manifest says of the samples, from the chunks as they are."""
 
@@ -421,37 +407,28 @@ class _Statistics:
         self._planned = planned
         channels = planned.shape[2]
         self._sums, self._squares, self._pixels = [0] * channels, [0] * channels, 0
-        self._counts = {part: np.zeros(len(planned.classes), np.int64) for part in PARTS}
         source = planned.source
         self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
         self.lookalikes = Lookalikes(is_exact=not self.are_photos or planned.samples > COMPARED_MOST)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
         images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
-        self._counts[part] += np.bincount(labels, minlength=len(self._planned.classes))
         if not self._planned.source.columns:  # rows of a table are often equal by chance
             self.lookalikes.add(images)
         if part == "train":
-            flat = images.reshape(-1, self._planned.shape[2])
-            self._pixels += len(flat)
+            levels = images if images.dtype == np.uint8 else np.rint(images * 255)
+            self._pixels += levels[..., 0].size
             for channel in range(self._planned.shape[2]):  # exact sums, so that every machine gets the same
-                if self._planned.dtype == "float32":
-                    levels = np.rint(flat[:, channel] * 255).astype(np.int64)
-                    self._sums[channel] += int(levels.sum())
-                    self._squares[channel] += int(levels @ levels)
-                    continue
-                histogram = np.bincount(flat[:, channel], minlength=256)
-                self._sums[channel] += int(histogram @ np.arange(256))
-                self._squares[channel] += int(histogram @ np.arange(256) ** 2)
+                values = levels[..., channel].astype(np.int64).ravel()
+                self._sums[channel] += int(values.sum())
+                self._squares[channel] += int(values @ values)
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
-    def remove_held_out(self, labels: NDArray[np.uint16]) -> None:
-        self._counts["test"] -= np.bincount(labels, minlength=len(self._planned.classes))
-
-    def manifest(self, chunks: Sequence[Chunk]) -> Manifest:
-        """Raises DataError where no sample is left to train on or to test with."""
+    def manifest(self, chunks: Sequence[Chunk], read: Mapping[Part, list[int]]) -> Manifest:
+        """read: the items in the chunks. Raises DataError where no sample is left to train on or to test with."""
         if {chunk.part for chunk in chunks} != {*PARTS}:
             raise DataError("too few readable pictures are left to train on some and test with others")
+        counts = {part: Counter(self._planned.source.items[number].label for number in read[part]) for part in PARTS}
         mean = [total / self._pixels / 255 for total in self._sums]
         spread = [
             max(0.0, total / self._pixels / 255**2 - m**2) ** 0.5 for total, m in zip(self._squares, mean, strict=True)
@@ -460,7 +437,7 @@ class _Statistics:
             format=2 if self._planned.dtype == "float32" else 1,
             shape=self._planned.shape,
             classes=self._planned.classes,
-            counts={part: tuple(map(int, counts)) for part, counts in self._counts.items()},
+            counts={part: tuple(counts[part][name] for name in self._planned.classes) for part in PARTS},
             mean=tuple(min(max(0.0, round(value, 4)), 1.0) for value in mean),
             std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in spread),
             columns=self._planned.source.columns,
@@ -473,21 +450,17 @@ class _Journal:
 
     def __init__(self, folder: Path, fingerprint: str) -> None:
         self._folder, self._path = folder, folder / JOURNAL
-        first, *lines = self._read() or [""]
         self._lines: dict[int, dict[str, Any]] = {}
-        if first == fingerprint:
-            self._lines = {line["lot"]: line for line in lines}
-        else:
-            write_atomically(self._path, (json.dumps(fingerprint) + "\n").encode(), durable=False)
-
-    def _read(self) -> list[Any]:
-        found = []
         with contextlib.suppress(OSError, ValueError):  # the last line may be half written
-            for line in self._path.read_text(encoding="utf-8").splitlines():
-                found.append(parse_json(line))
-        return found
+            first, *rest = self._path.read_text(encoding="utf-8").splitlines()
+            if parse_json(first) == fingerprint:
+                for line in map(parse_json, rest):
+                    self._lines[line["lot"]] = line
+        # Written anew, since what is appended to half a line could not be read.
+        text = "".join(json.dumps(line) + "\n" for line in (fingerprint, *self._lines.values()))
+        write_atomically(self._path, text.encode(), durable=False)
 
-    def finished(self, lot: int) -> Lot | None:
+    def finished(self, lot: int) -> Decoded | None:
         """What `finish` was given; None where that was never finished, or is not there as it was."""
         line = self._lines.get(lot)
         if line is None or "left_out" not in line:  # earlier versions did not note which ones
@@ -498,31 +471,12 @@ class _Journal:
                 content = (self._folder / chunk_name(line["chunk"])).read_bytes()
             if hashlib.sha256(content).hexdigest() != line["sha256"]:
                 return None
-        return content, {int(at): why for at, why in line["left_out"].items()}
+        return Decoded(content, line["sha256"], {int(at): why for at, why in line["left_out"].items()})
 
-    def finish(self, lot: int, chunk: int, content: bytes, unreadable: dict[int, str]) -> Lot:
-        """Write the chunk, then note that it is there. Returns content and unreadable."""
-        if content:
-            write_atomically(self._folder / chunk_name(chunk), content, durable=False)
-        digest = hashlib.sha256(content).hexdigest() if content else ""
-        line = {"lot": lot, "chunk": chunk, "sha256": digest, "left_out": unreadable}
-        self._lines[lot] = line
+    def finish(self, lot: int, chunk: int, decoded: Decoded) -> None:
+        """Write the chunk, then note that it is there."""
+        if decoded.content:
+            write_atomically(self._folder / chunk_name(chunk), decoded.content, durable=False)
+        line = {"lot": lot, "chunk": chunk, "sha256": decoded.sha256, "left_out": decoded.unreadable}
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")
-        return content, unreadable
-
-    def sha256(self, lot: int) -> str:
-        """Of a finished lot's chunk."""
-        digest: str = self._lines[lot]["sha256"]
-        return digest
-
-    def remove(self) -> None:
-        self._path.unlink(missing_ok=True)
-
-
-@contextlib.contextmanager
-def _clear_errors(folder: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise DataError(f"{folder}: cannot be written ({cause(error)}); what is finished there is kept") from error

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Sequence
+from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -65,11 +66,10 @@ def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
     places = np.empty((rows, int(is_text.sum()), 2), np.int64)
     if is_text.any():
         kernels.find_cells(letters, border, is_text, places)
-    columns: list[Cells] = []
+    columns: list[Cells] = [*numbers[:, :rows]]
     try:
-        for number, is_other in enumerate(is_text):
-            column = places[:, int(is_text[:number].sum())] if is_other else None
-            columns.append(numbers[number, :rows] if column is None else _texts(letters, column))
+        for at, number in enumerate(np.flatnonzero(is_text)):
+            columns[number] = _texts(letters, places[:, at])
     except UnicodeDecodeError:
         return None
     while not names[-1] and not known[-1] and not any(columns[-1]):  # a separator at each line's end
@@ -79,13 +79,10 @@ def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
 
 def _texts(letters: NDArray[np.uint8], places: NDArray[np.int64]) -> list[str]:
     """places: int64[n, 2], the begin and the end of each cell. Equal cells become one object."""
-    texts: dict[bytes, str] = {}
-    found = []
-    for begin, end in places.tolist():
-        cell = letters[begin:end].tobytes()
-        if cell not in texts:
-            text = normalised("NFC", cell.decode()).strip("\r")
-            text = text[1:-1].replace('""', '"') if text[:1] == '"' else text
-            texts[cell] = text.strip(AROUND)
-        found.append(texts[cell])
-    return found
+
+    @cache
+    def text_of(cell: bytes) -> str:
+        text = normalised("NFC", cell.decode()).strip("\r")
+        return (text[1:-1].replace('""', '"') if text[:1] == '"' else text).strip(AROUND)
+
+    return [text_of(letters[begin:end].tobytes()) for begin, end in places.tolist()]

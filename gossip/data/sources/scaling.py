@@ -109,10 +109,7 @@ def percentiles(values: NDArray[np.float64], shares: Sequence[float]) -> list[fl
     before = np.floor(places).astype(np.int64)
     after = np.minimum(before + 1, len(values) - 1)
     steps, part = values[after] - values[before], places - before
-    found: list[float] = np.where(
-        part < 0.5, values[before] + steps * part, values[after] - steps * (1 - part)
-    ).tolist()
-    return found
+    return np.where(part < 0.5, values[before] + steps * part, values[after] - steps * (1 - part)).tolist()
 
 
 def _range(values: NDArray[np.float64]) -> tuple[float, float]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
@@ -15,6 +16,7 @@ from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pix
 from gossip.data.recipes import Dtype
 from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, as_kind, line_of
 from gossip.data.sources.scaling import as_levels
+from gossip.errors import DataError
 
 HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
@@ -148,6 +150,25 @@ class Source:
         """The labels that occur, in the order in which people count: 2 before 10."""
         return in_order({item.label for item in self.items})
 
+    def sampled(self, count: int) -> range:
+        """The numbers of about so many items, evenly spread."""
+        return range(0, len(self.items), max(1, len(self.items) // count))
+
+    def shapes(self, count: int) -> list[Shape]:
+        """Of `sampled` items. Unreadable ones are skipped here, and named when they are prepared."""
+        shapes = []
+        for number in self.sampled(count):
+            with suppress(DataError):
+                shapes.append(self.reader.shape(number))
+        return shapes
+
+    def by_class(self, numbers: Iterable[int]) -> dict[str, list[int]]:
+        """The numbers of these items by label, in the given order."""
+        found: dict[str, list[int]] = {}
+        for number in numbers:
+            found.setdefault(self.items[number].label, []).append(number)
+        return found
+
     def as_published(self) -> Source:
         """A small table in bytes, where these tell most of each column's numbers apart; any other source unchanged.
 
@@ -196,6 +217,22 @@ class Pixels:
         if image.shape == shape:
             return image
         return resize_pixels(image if image.dtype == np.uint8 else as_levels(image), shape, fit)
+
+
+class Selection:
+    """Reads items of other readers. For each item, readers has its reader, and numbers its number there."""
+
+    def __init__(self, readers: Sequence[Reader], numbers: Sequence[int]) -> None:
+        self._readers, self._numbers = readers, numbers
+
+    def shape(self, number: int) -> Shape:
+        return self._readers[number].shape(self._numbers[number])
+
+    def content(self, number: int) -> bytes:
+        return self._readers[number].content(self._numbers[number])
+
+    def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
+        return self._readers[number].pixels(self._numbers[number], shape, fit)
 
 
 def in_order(labels: Iterable[str]) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from gossip.data.sources.parquet import rows_of_parquet
 from gossip.data.sources.recognising import is_parquet, parquet_files
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.text_table import Rows, read_rows
@@ -14,8 +15,6 @@ from gossip.errors import DataError
 def rows_in(path: Path, odd: Oddities) -> Rows:
     """The rows of a file, or of a folder of Parquet files, as for `read_rows`. Raises DataError, MissingExtraError."""
     if path.is_dir() or is_parquet(path):
-        from gossip.data.sources.parquet import rows_of_parquet
-
         files = parquet_files(FolderTree(path)) if path.is_dir() else {path.name: path}
         if not files:
             raise DataError(f"{path}: a folder without Parquet files; expected a table, such as new.csv")

@@ -95,14 +95,10 @@ def are_names(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """
     numbers = [cell for cell in row if is_number(cell)]
     if not numbers:  # a table of words may have no names, too; two files that were joined repeat theirs
-        others = [other for other in below if [cell.strip(AROUND) for cell in other] != [*row]]
-        again = {
-            place
-            for other in others
-            for place, cell in enumerate(other[: len(row)])
-            if cell.strip(AROUND) == row[place]
-        }
-        return sum(bool(row[place]) for place in again) < RECURRING * len(row)
+        stripped = ([cell.strip(AROUND) for cell in other] for other in below)
+        others = [other for other in stripped if other != [*row]]
+        again = [cell for at, cell in enumerate(row) if cell and any(cell in other[at : at + 1] for other in others)]
+        return len(again) < RECURRING * len(row)
     if numbers not in ([str(first + place) for place in range(len(numbers))] for first in (0, 1)):
         return False
     words = [place for place, cell in enumerate(row) if cell and not is_number(cell)]

@@ -208,9 +208,9 @@ class FolderTree(Tree):
 class ZipTree(Tree):
     """A zip file of any origin: the names of Macs, Windows and old tools are understood."""
 
-    def __init__(self, path: Path, file: BinaryIO | None = None) -> None:
+    def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
-        self._archive = zipfile.ZipFile(file or path)
+        self._archive = zipfile.ZipFile(file)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
         unknown = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
