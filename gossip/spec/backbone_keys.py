@@ -18,6 +18,7 @@ from gossip.backbones.catalog import NONE, Backbone, find_backbone
 from gossip.data.recipes import Recipe
 from gossip.errors import GossipError, SpecError
 from gossip.models.presets import PRESETS
+from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.sections import ModelSpec, TrainSpec
 
 IMAGE_LAYERS = ("conv", "maxpool", "avgpool")
@@ -61,8 +62,6 @@ def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -
     train_samples: how many are sampled. The held-out images are then sampled too: the same share of them, but no fewer
     than 1,000 or than are trained on. They would otherwise take most of the time.
     """
-    from gossip.spec.head import NORMALISATION
-
     share = round(pixels.test_samples * train_samples / pixels.train_samples)
     held_out = min(pixels.test_samples, max(share, min(1000, train_samples), len(pixels.classes)))
     return Recipe(
@@ -81,8 +80,6 @@ def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -
 
 def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str, Any]:
     """An experiment's values with the suggested head, in place of its model of pixels and how that is trained."""
-    from gossip.spec.head import suggested_head
-
     head = suggested_head(features, shards)
     head["exchange"]["momentum"] = "off"  # a file must keep the hash it had in version 0.4.0, for its runs to resume
     head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in ENDS}

@@ -49,9 +49,7 @@ def with_current_data(
     else:  # the layers were chosen for this size
         options = replace(origin.options, size=recipe.shape[:2])
         work = preparation_of(path, origin.label, options, backbone=recipe.backbone or NONE)
-    if (now := work.finished()) is None:
-        say(work.forecast())
-        now = work.run(report)
+    now = work.result(say, report)
     for line in account_in(now.folder).lines(now.odd):
         say(line)
     if now.recipe.files == recipe.files:

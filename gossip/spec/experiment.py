@@ -12,7 +12,8 @@ import hashlib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
@@ -21,7 +22,7 @@ from msgspec import Meta
 
 from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.partition import Partition, parse_partition
-from gossip.data.recipes import Recipe, find_recipe
+from gossip.data.recipes import IN_WORDS, RECIPE_NAME, Recipe, find_recipe
 from gossip.data.sample import Sample, parse_sample
 from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
@@ -53,6 +54,14 @@ ADDED_KEYS = (
     ("train", "early_stop_after", ""),
     ("train", "class_weights", "auto"),
     ("train", "steps_per_s", 0.0),
+)
+# Section, key and reader of the values that have a unit.
+QUANTITIES = (
+    ("train", "time", seconds_of),
+    ("train", "early_stop_after", seconds_of),
+    ("node", "upload", bytes_per_s_of),
+    ("node", "data_memory", bytes_of),
+    ("node", "data_disk", bytes_of),
 )
 
 
@@ -237,10 +246,7 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "node": NodeSpec,
 }
 TOP_LEVEL = {
-    "name": Annotated[
-        str,
-        Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z", description="up to 64 letters, digits, '.', '_', '-'"),
-    ],
+    "name": Annotated[str, Meta(pattern=RECIPE_NAME, description=IN_WORDS[RECIPE_NAME])],
     "seed": Annotated[int, Meta(ge=0, lt=2**32, description="a whole number from 0 to 4294967295")],
     "owner": Annotated[
         str,
@@ -346,7 +352,8 @@ def from_table(
     """
     flat = dict(by_dotted_key(changes or {}))
     head = with_suggested_head(table, flat, source, beside)
-    experiment = _experiment(_changed(head or table, flat), source, beside=beside)
+    with _prefixed(f"{source}: "):
+        experiment = _experiment(_changed(head or table, flat), beside)
     if head is None:
         return experiment
     note = (
@@ -365,15 +372,17 @@ def with_suggested_head(
     """
     if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
         return None
-    model = _section(_changed(table, {}).get("model", {}), ModelSpec, source, "model")
+    with _prefixed(f"{source}: "):
+        model = _section(table, "model")
     if model.backbone.lower() not in ("", NONE) or model.init:
         return None
     if not (image_layer_of(model) or beside == experiment_folder()):
         return None
     bare = {key: value for key, value in table.items() if key not in ("model", "train")}
     of_data = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
-    found = _experiment(_changed(bare, of_data), source, beside=beside)
-    _section(_changed(table, {}).get("train", {}), TrainSpec, source, "train")
+    with _prefixed(f"{source}: "):
+        found = _experiment(_changed(bare, of_data), beside)
+        _section(table, "train")
     return with_head(dict(table), found.recipe_trained_on, found.data.shards)
 
 
@@ -409,7 +418,10 @@ def from_canonical(text: bytes) -> Experiment:
         recipe = msgspec.convert(table.pop("recipe"), Recipe)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise SpecError(f"the swarm's spec cannot be read ({error}); is it another version of gossip?") from error
-    experiment = _experiment(table, "the swarm's spec", recipe=recipe)
+    with _prefixed("the swarm's spec: "):
+        if "name" not in table:
+            raise SpecError("name: missing; is it another version of gossip?")
+        experiment = _experiment(table, recipe=recipe)
     if [layer.text for layer in experiment.layers] != layers:
         raise SpecError(
             f"the swarm's spec: preset {experiment.model.preset!r} has different layers in this "
@@ -418,106 +430,85 @@ def from_canonical(text: bytes) -> Experiment:
     return experiment
 
 
-def _experiment(
-    table: dict[str, Any], source: str, beside: Path | None = None, recipe: Recipe | None = None
-) -> Experiment:
-    _refuse_unknown(table, (*TOP_LEVEL, *SECTIONS), source, "")
-    top: dict[str, Any] = {"seed": 1} | {
-        key: _field(table[key], kind, source, key) for key, kind in TOP_LEVEL.items() if key in table
-    }
-    sections = {name: _section(table.get(name, {}), kind, source, name) for name, kind in SECTIONS.items()}
+def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recipe | None = None) -> Experiment:
+    _refuse_unknown(table, (*TOP_LEVEL, *SECTIONS), "")
+    top = {key: _field(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
+    top.setdefault("seed", 1)
+    sections = {name: _section(table, name) for name in SECTIONS}
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
-    quantities: tuple[tuple[str, str, Callable[[str], float]], ...] = (
-        ("train.time", train.time, seconds_of),
-        ("train.early_stop_after", train.early_stop_after, seconds_of),
-        ("node.upload", node.upload, bytes_per_s_of),
-        ("node.data_memory", node.data_memory, bytes_of),
-        ("node.data_disk", node.data_disk, bytes_of),
-    )
-    for key, value, read in quantities:
-        try:
-            _ = value and read(value)
-        except SpecError as error:
-            raise SpecError(f"{source}: {key} = {error}") from error
+    for section, key, read in QUANTITIES:
+        if value := getattr(sections[section], key):
+            with _prefixed(f"{section}.{key} = "):
+                read(value)
     if train.optimizer == "adamw" and "learning_rate" not in table.get("train", {}):
-        raise SpecError(f'{source}: train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
+        raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
     if train.optimizer == "nesterov" and train.momentum == 0:
-        raise SpecError(f"{source}: train.momentum = 0.0: expected a number above 0 with nesterov, such as 0.9; or sgd")
+        raise SpecError("train.momentum = 0.0: expected a number above 0 with nesterov, such as 0.9; or sgd")
     if refusal := momentum_refusal(sections["exchange"].momentum, train.shared_momentum, train.optimizer):
-        raise SpecError(f"{source}: exchange.momentum = {sections['exchange'].momentum!r}: {refusal}")
+        raise SpecError(f"exchange.momentum = {sections['exchange'].momentum!r}: {refusal}")
     if not is_listenable(node.listen):
-        raise SpecError(f'{source}: node.listen = {node.listen!r}: expected {ENDPOINT_EXPECTED}; or "none"')
+        raise SpecError(f'node.listen = {node.listen!r}: expected {ENDPOINT_EXPECTED}; or "none"')
     if node.advertise and not is_advertisable(node.advertise):
-        raise SpecError(f"{source}: node.advertise = {node.advertise!r}: expected {ADVERTISE_EXPECTED}")
+        raise SpecError(f"node.advertise = {node.advertise!r}: expected {ADVERTISE_EXPECTED}")
     try:
         _ = "{file}" in node.backup and shell.split(node.backup)
     except ValueError as error:
-        raise SpecError(f"{source}: node.backup = {node.backup!r}: not a command ({error})") from error
+        raise SpecError(f"node.backup = {node.backup!r}: not a command ({error})") from error
     if model.backbone.lower() not in ("", NONE) and not (model.preset or model.layers or model.torch):
         model = msgspec.structs.replace(model, layers=("dense classes",))
     if sum(map(bool, (model.preset, model.layers, model.torch))) != 1:
-        raise SpecError(f"{source}: [model] expects either preset or layers, one of the two")
-    try:
-        if beside is not None and data.recipe.endswith(".toml"):
-            data = sections["data"] = msgspec.structs.replace(data, recipe=str((beside / data.recipe).resolve()))
+        raise SpecError("[model] expects either preset or layers, one of the two")
+    if beside is not None and data.recipe.endswith(".toml"):
+        data = sections["data"] = msgspec.structs.replace(data, recipe=str((beside / data.recipe).resolve()))
+    with _prefixed(f"data.recipe = {data.recipe!r}: "):
         recipe = recipe or find_recipe(data.recipe, beside)
-    except SpecError as error:
-        raise SpecError(f"{source}: data.recipe = {data.recipe!r}: {error}") from error
-    try:
-        model = sections["model"] = with_backbone_of(recipe, model, train, beside)
-    except SpecError as error:
-        raise SpecError(f"{source}: {error}") from error
-    classes = len(recipe.classes)
-    checks: tuple[tuple[str, Any, Callable[[], object]], ...] = (
-        ("data.partition", data.partition, lambda: parse_partition(data.partition).check(classes, data.shards)),
-        (
-            "data.sample",
-            data.sample,
-            lambda: parse_sample(data.sample).check(recipe.train_samples, classes, data.shards),
-        ),
-        ("data.share", data.share, lambda: parse_sample(data.share).size(recipe.train_samples, classes)),
-        ("train.augment", list(train.augment), lambda: train.augmentation.check(recipe.shape)),
-    )
-    for name, value, check in checks:
-        try:
-            check()
-        except SpecError as error:
-            raise SpecError(f"{source}: {name} = {value!r}: {error}") from error
+    model = sections["model"] = with_backbone_of(recipe, model, train, beside)
+    with _prefixed(f"data.partition = {data.partition!r}: "):
+        parse_partition(data.partition).check(len(recipe.classes), data.shards)
+    with _prefixed(f"data.sample = {data.sample!r}: "):
+        parse_sample(data.sample).check(recipe.train_samples, len(recipe.classes), data.shards)
+    with _prefixed(f"data.share = {data.share!r}: "):
+        parse_sample(data.share).size(recipe.train_samples, len(recipe.classes))
+    with _prefixed(f"train.augment = {list(train.augment)}: "):
+        train.augmentation.check(recipe.shape)
     experiment = Experiment(**top, **sections, recipe=recipe)
-    key = f"model.preset = {model.preset!r}" if model.preset else f"model.layers = {list(model.layers)}"
-    try:
-        experiment.layers  # noqa: B018 - resolving the chain is the check
-    except SpecError as error:
-        raise SpecError(f"{source}: {key}: {error}") from error
-    try:
-        experiment = msgspec.structs.replace(experiment, model=checked(model, experiment.layers, beside))
-    except SpecError as error:
-        raise SpecError(f"{source}: {error}") from error
+    with _prefixed(f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "):
+        layers = experiment.layers
+    experiment = msgspec.structs.replace(experiment, model=checked(model, layers, beside))
     if len(experiment.canonical()) > CANONICAL_BYTES_MAX:
-        raise SpecError(f"{source}: the spec and its recipe exceed {CANONICAL_BYTES_MAX} bytes; shorten them")
+        raise SpecError(f"the spec and its recipe exceed {CANONICAL_BYTES_MAX} bytes; shorten them")
     return experiment
 
 
-def _section(table: Any, kind: type[msgspec.Struct], source: str, name: str) -> Any:
-    if not isinstance(table, dict):
-        raise SpecError(f"{source}: {name} = {table!r}: expected a table [{name}]")
-    hints = get_type_hints(kind, include_extras=True)
-    _refuse_unknown(table, tuple(hints), source, f"{name}.")
-    return kind(**{key: _field(value, hints[key], source, f"{name}.{key}") for key, value in table.items()})
+@contextmanager
+def _prefixed(where: str) -> Iterator[None]:
+    """Put a file's name, or a key and its value, before the text of a SpecError."""
+    try:
+        yield
+    except SpecError as error:
+        raise SpecError(f"{where}{error}") from error
 
 
-def _field(value: Any, kind: Any, source: str, key: str) -> Any:
+def _section(table: Mapping[str, Any], name: str) -> Any:
+    values, hints = table.get(name, {}), get_type_hints(SECTIONS[name], include_extras=True)
+    if not isinstance(values, Mapping):
+        raise SpecError(f"{name} = {values!r}: expected a table [{name}]")
+    _refuse_unknown(values, tuple(hints), f"{name}.")
+    return SECTIONS[name](**{key: _field(value, hints[key], f"{name}.{key}") for key, value in values.items()})
+
+
+def _field(value: Any, kind: Any, key: str) -> Any:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         expected = next(meta.description for meta in kind.__metadata__ if isinstance(meta, Meta))
-        raise SpecError(f"{source}: {key} = {value!r}: expected {expected}") from error
+        raise SpecError(f"{key} = {value!r}: expected {expected}") from error
 
 
-def _refuse_unknown(table: dict[str, Any], known: tuple[str, ...], source: str, prefix: str) -> None:
+def _refuse_unknown(table: Mapping[str, Any], known: tuple[str, ...], prefix: str) -> None:
     for key, value in table.items():
         if key not in known:
             near = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
             near = near or [prefix + each for each in difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.5)]
             hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(known)}"
-            raise SpecError(f"{source}: {prefix}{key} = {value!r}: unknown key; {hint}")
+            raise SpecError(f"{prefix}{key} = {value!r}: unknown key; {hint}")

@@ -69,11 +69,7 @@ def with_features(
             f"a sample of {whole.name}: {part.train_samples:,} of {whole.train_samples:,} images to train on, and "
             f"{part.test_samples:,} of {whole.test_samples:,} held out"
         )
-    prepared = features.work.finished()
-    if prepared is None:
-        say(features.work.forecast())
-        prepared = features.work.run(report)
-    return features.experiment_on(prepared)
+    return features.experiment_on(features.work.result(say, report))
 
 
 def _some(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:

@@ -42,8 +42,8 @@ def checked(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> M
         return model
     if beside is None:
         raise SpecError(f"model.init = {model.init!r}: a path of another machine; a swarm shares a file's digest only")
-    found = msgspec.structs.replace(model, init=str((beside / model.init).resolve()), init_sha256="")
-    found = msgspec.structs.replace(found, init_sha256=_digest(Path(found.init)))
+    path = (beside / model.init).resolve()
+    found = msgspec.structs.replace(model, init=str(path), init_sha256=_digest(path))
     if model.init_sha256 not in ("", found.init_sha256):
         raise SpecError(
             f"model.init = {model.init!r}: the file has changed: its SHA-256 is now "
@@ -91,11 +91,8 @@ def story(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
     frozen = model.dim - sum(int(row["end"] - row["start"]) for row in model.segments)
     fields: dict[str, Any] = {"file": section.init, "sha256": section.init_sha256, "frozen": frozen}
     if model.start is None:
-        return fields | {
-            "why": (
-                "the file is not on this machine: other members send all parameters, those of frozen layers in 8 bits"
-            )
-        }
+        why = "the file is not on this machine: other members send all parameters, those of frozen layers in 8 bits"
+        return fields | {"why": why}
     if not section.init:
         return fields
     from gossip.models.portable import read

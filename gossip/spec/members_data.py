@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,32 +17,37 @@ from typing import Any
 import msgspec
 import numpy as np
 from msgspec import UNSET
-from numpy.typing import NDArray
 
 from gossip.backbones.catalog import BACKBONES, NONE, find_backbone
-from gossip.data.chunks import LABEL_BYTES, MANIFEST, parse_manifest
+from gossip.data.chunks import LABEL_BYTES, manifest_in
 from gossip.data.class_names import further_classes, meant, same_class
-from gossip.data.images import Fit, Shape
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, has_named_columns
 from gossip.data.sources.listed_photos import are_listed, from_listed
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
-from gossip.data.sources.source import Pixels, Reader, Source, in_order
+from gossip.data.sources.source import Pixels, Reader, Selection, Source, in_order
 from gossip.data.store import Dataset
-from gossip.errors import DataError, SpecError, cause
+from gossip.errors import DataError, SpecError
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.ledger import was_released
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
 from gossip.spec.members_tables import beyond_form, cells_of, has_open_scale, rows_in_form, without_rare_words
-from gossip.spec.own_data import Preparation, Prepared, backbone_among, is_prepared, open_prepared, suggested
+from gossip.spec.own_data import (
+    Preparation,
+    Prepared,
+    backbone_among,
+    is_prepared,
+    open_prepared,
+    suggested,
+    write_file,
+)
 from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
 from gossip.spec.private_data import check_public_names, no_private_method, synthetic_set
 from gossip.spec.units import seconds_of
-from gossip.util.atomic_files import write_atomically
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
 TIME = "10 min"  # that such a run takes at most, unless told otherwise
@@ -58,12 +62,8 @@ Ask = Callable[[str, str, Sequence[str]], str]
 """Called with a label, the swarm's class that it may be or "", and all classes. Returns the right one, "" for none."""
 
 
-def _quiet(done: int, total: int) -> None:
-    """A progress callback that does nothing."""
-
-
-def _unsaid(line: str) -> None:
-    """A callback for notes that does nothing."""
+def _quiet(*told: object) -> None:
+    """A callback for progress or notes that does nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class Own:
     ask: Ask | None = None  # None where nobody is there to answer
     report: Report = _quiet
     backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
-    say: Callable[[str], object] = _unsaid  # which backbone was chosen, and how long its features will take
+    say: Callable[[str], object] = _quiet  # which backbone was chosen, and how long its features will take
     budget: Budget | None = None  # with one, synthetic samples are prepared in place of the real ones
 
     @property
@@ -130,7 +130,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     backbone, changes = backbone_among(changes, own.backbone)
     prepared = first_data(replace(own, backbone=backbone), classes)
     name = prepared.kind if own.path else own.short_name  # members must not see a file's
-    recipe, columns = prepared.recipe, _columns_of(prepared)
+    recipe, columns = prepared.recipe, manifest_in(prepared.folder).columns
     form = Recipe(
         name=f"{name}-{recipe.name.rpartition('-')[2]}",
         format="float-own" if recipe.dtype == "float32" else "own",
@@ -145,10 +145,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         backbone=recipe.backbone,
         backbone_sha256=recipe.backbone_sha256,
     )
-    try:
-        write_atomically(prepared.folder / FORM, recipe_to_toml(form).encode(), durable=False)
-    except OSError as error:
-        raise DataError(f"{prepared.folder / FORM}: cannot be written ({cause(error)})") from error
+    write_file(prepared.folder / FORM, recipe_to_toml(form).encode())
     table = suggested(prepared, name, nodes=1)
     table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
     table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
@@ -191,7 +188,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
         prepared = open_prepared(own.data)
-        found, columns = prepared.recipe, _columns_of(prepared)
+        found, columns = prepared.recipe, manifest_in(prepared.folder).columns
         wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
         if (found.shape, found.dtype, found.classes, columns, found.backbone_sha256) != wanted:
             raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
@@ -215,7 +212,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     others = [item.label for item in source.items if not names[item.label]]
     source.odd.leave_out("left out, since the swarm does not have their class", *others)
     items = [source.items[number]._replace(label=names[source.items[number].label]) for number in kept]
-    reader: Reader = _Some(source.reader, kept)
+    reader: Reader = Selection([source.reader] * len(kept), kept)
     if recipe.columns:
         try:
             reader = Pixels(rows_in_form(source, kept, recipe, own.name))
@@ -266,11 +263,9 @@ def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
 
 def counted(prepared: Prepared) -> dict[str, int]:
     """How many samples there are of each class that occurs, held-out ones among them."""
-    manifest = parse_manifest((prepared.folder / MANIFEST).read_bytes(), prepared.folder / MANIFEST)
-    counts: Counter[str] = Counter()
-    for part in manifest.counts.values():
-        counts.update(dict(zip(manifest.classes, part, strict=True)))
-    return {name: count for name, count in counts.items() if count}
+    manifest = manifest_in(prepared.folder)
+    counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
+    return {name: sum(of_parts) for name, *of_parts in counts if any(of_parts)}
 
 
 def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
@@ -301,34 +296,10 @@ def _prepared(
 ) -> Prepared:
     def prepare(real: Source, more: bytes = b"") -> Prepared:
         work = Preparation(real, own.short_name, mark + more, options, classes=classes)
-        if (found := work.finished()) is not None:
-            return found
-        if real.photos:
-            own.say(work.forecast())
-        return work.run(own.report)
+        return work.result(own.say if real.photos else None, own.report)
 
     if own.budget is None:
         if was_released(own.path):
             own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
     return synthetic_set(source, classes, own.budget, own.path, prepare, own.say, begins=begins)
-
-
-def _columns_of(prepared: Prepared) -> tuple[tuple[str, float, float], ...]:
-    return parse_manifest((prepared.folder / MANIFEST).read_bytes(), prepared.folder / MANIFEST).columns
-
-
-class _Some:
-    """A reader of some of another one's items."""
-
-    def __init__(self, reader: Reader, numbers: Sequence[int]) -> None:
-        self._reader, self._numbers = reader, numbers
-
-    def shape(self, number: int) -> Shape:
-        return self._reader.shape(self._numbers[number])
-
-    def content(self, number: int) -> bytes:
-        return self._reader.content(self._numbers[number])
-
-    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.uint8]:
-        return self._reader.pixels(self._numbers[number], shape, fit)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -54,16 +55,12 @@ def without_rare_words(source: Source) -> Source:
     names = [name for name, _, _ in every]
     table = of_new_rows(names, cells, "the table")
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
-    share_of = {source_of(name, names): 0.0 for name in names if is_word(name, names)}
-    for name in names:
-        if is_word(name, names) and counts[name] >= KNOWN_FROM:
-            share_of[source_of(name, names)] += counts[name] / len(table)
+    words = [name for name in names if is_word(name, names)]
+    rare, share_of = {name for name in words if counts[name] < KNOWN_FROM}, defaultdict[str, float](float)
+    for name in words:
+        share_of[source_of(name, names)] += 0 if name in rare else counts[name] / len(table)
     private = {title for title, share in share_of.items() if share < CATEGORY_FROM}
-    kept = [
-        place
-        for place, name in enumerate(names)
-        if source_of(name, names) not in private and (not is_word(name, names) or counts[name] >= KNOWN_FROM)
-    ]
+    kept = [place for place, name in enumerate(names) if name not in rare and source_of(name, names) not in private]
     if not kept:
         raise DataError("no column to learn from whose words others may see; expected numbers, or a few words")
     source.odd.add("columns whose words tell of single rows, left out, since members would see them", *sorted(private))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from gossip.backbones.catalog import NONE
-from gossip.data.chunks import MANIFEST, RECIPE, Manifest, parse_manifest
+from gossip.data.chunks import MANIFEST, RECIPE, manifest_in
 from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.account import ROUTINE, account_in
 from gossip.data.sources.arrays import from_arrays
@@ -95,18 +95,19 @@ def is_prepared(path: Path) -> bool:
 def open_prepared(folder: Path) -> Prepared:
     """Raises DataError or SpecError where its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
-    manifest = _manifest_in(folder)
+    manifest = manifest_in(folder)
     odd = (folder / ODD).read_text(encoding="utf-8").splitlines() if (folder / ODD).is_file() else []
     label = odd.pop(0).removeprefix(LABEL) if odd and odd[0].startswith(LABEL) else ""
     is_cached = folder.parent == cache_folder()
     return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(odd), label)
 
 
-def _manifest_in(folder: Path) -> Manifest:
+def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
+    """Add a file to a prepared data set. Raises DataError."""
     try:
-        return parse_manifest((folder / MANIFEST).read_bytes(), folder / MANIFEST)
+        write_atomically(path, content, durable=durable)
     except OSError as error:
-        raise DataError(f"{folder / MANIFEST}: cannot be read ({cause(error)})") from error
+        raise DataError(f"{path}: cannot be written ({cause(error)})") from error
 
 
 class Preparation:
@@ -158,16 +159,19 @@ class Preparation:
         recipe = prepare(self.planned, self.folder, self.name, report)
         source = self.planned.source
         odd = [f"{LABEL}{source.label}"] * bool(source.label) + source.odd.lines()
-        try:
-            write_atomically(
-                self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"), durable=False
-            )
-            if self.origin:
-                write_atomically(self.folder / ORIGIN, msgspec.json.encode(self.origin), durable=False)
-            write_atomically(self.folder / RECIPE, recipe_to_toml(recipe).encode(), durable=False)
-        except OSError as error:
-            raise DataError(f"{self.folder / RECIPE}: cannot be written ({cause(error)})") from error
+        write_file(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
+        if self.origin:
+            write_file(self.folder / ORIGIN, msgspec.json.encode(self.origin))
+        write_file(self.folder / RECIPE, recipe_to_toml(recipe).encode())
         return open_prepared(self.folder)
+
+    def result(self, say: Callable[[str], object] | None, report: Report) -> Prepared:
+        """The data set from the cache, or else written now. say: gets the forecast then. Raises GossipError."""
+        if found := self.finished():
+            return found
+        if say:
+            say(self.forecast())
+        return self.run(report)
 
 
 def preparation_of(
@@ -192,34 +196,32 @@ def experiment_for(
     backbone: the wish for `choose`, unless the changes have one. Warns of pictures that are left out.
     """
     backbone, changes = backbone_among(changes, backbone)
-    is_like_array = is_frame(source) and labels is not None and np.asarray(source).dtype != object
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
-        data = open_prepared(source) if is_prepared(source) else None
-        work = None if data else preparation_of(source, labels or "", backbone=backbone)
-    elif has_named_columns(source) and not is_like_array:
-        name, data = "table", None
-        rows, mark = from_frame(source, labels)
-        work = Preparation(rows, name, mark, backbone=backbone)
-    elif are_listed(source):
-        name, data = "images", None
-        photos, mark = from_listed(source, labels, name)
-        work = Preparation(photos, name, mark, backbone=backbone)
+        if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
+            changes |= {"model.backbone": backbone} if backbone else {}
+            return from_table(suggested(open_prepared(source), name, nodes), changes, name)
+        work = preparation_of(source, labels or "", backbone=backbone)
     else:
-        name, data = "images", None
-        arrays = from_arrays([(source, labels, None)], "images")
-        mark = hashlib.sha256(np.ascontiguousarray(source).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
-        mark += msgspec.json.encode(arrays.columns) * is_like_array  # with their names
-        work = Preparation(arrays, name, mark, backbone=backbone)
-    if work is not None:
-        data = work.finished() or work.run()
-        account = account_in(data.folder)
-        if any(each.reason not in ROUTINE for each in account.left_out):
-            warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
-    elif backbone:  # prepared already: the experiment's backbone is checked against it, or applied to it
-        changes["model.backbone"] = backbone
-    assert data is not None
+        name, opened, mark = _in_memory(source, labels)
+        work = Preparation(opened, name, mark, backbone=backbone)
+    data = work.finished() or work.run()
+    account = account_in(data.folder)
+    if any(each.reason not in ROUTINE for each in account.left_out):
+        warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
     return from_table(suggested(data, name, nodes), changes, name)
+
+
+def _in_memory(given: Any, labels: Any) -> tuple[str, Source, bytes]:
+    """(a name, the source, a mark that differs where the data do) of a program's table, photos or array."""
+    is_like_array = is_frame(given) and labels is not None and np.asarray(given).dtype != object
+    if has_named_columns(given) and not is_like_array:
+        return "table", *from_frame(given, labels)
+    if are_listed(given):
+        return "images", *from_listed(given, labels, "images")
+    arrays = from_arrays([(given, labels, None)], "images")
+    mark = hashlib.sha256(np.ascontiguousarray(given).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
+    return "images", arrays, mark + msgspec.json.encode(arrays.columns) * is_like_array  # with their names
 
 
 def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
@@ -278,7 +280,7 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
 
 def _against_skew(data: Prepared) -> dict[str, Any]:
     """Keys of [train] for skewed classes; none for others."""
-    samples = _manifest_in(data.folder).counts["train"]
+    samples = manifest_in(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
     rarest = min(count for count in samples if count >= WEIGHTED_FROM)

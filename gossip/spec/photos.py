@@ -81,16 +81,13 @@ def are_photos(source: Source) -> bool:
     """Whether it holds pictures that are large enough for a backbone to be the default."""
     if source.columns or source.dtype != "uint8":
         return False
-    sides = []
-    for number in _sampled(source):
-        with contextlib.suppress(DataError):  # named when they are prepared
-            sides.append(min(source.reader.shape(number)[:2]))
+    sides = [min(shape[:2]) for shape in source.shapes(SAMPLED)]
     return bool(sides) and statistics.median(sides) >= SIDE_LEAST
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """About how long all cores take for the features that are not cached yet. Needs no weights."""
-    numbers = _sampled(source)
+    numbers = source.sampled(SAMPLED)
     new = sum(map(_Features(source.reader, backbone).is_new, numbers))
     return new / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
 
@@ -132,10 +129,6 @@ def gflops() -> float:
         np.matmul(matrix, matrix.copy())
         seconds.append(time.process_time() - began)
     return 2 * TIMED_SIDE**3 / 1e9 / max(statistics.median(seconds), 1e-4)
-
-
-def _sampled(source: Source) -> range:
-    return range(0, len(source.items), max(1, len(source.items) // SAMPLED))
 
 
 def with_backbone(source: Source, backbone: Backbone) -> Source:

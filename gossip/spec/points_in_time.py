@@ -11,7 +11,6 @@ from gossip.spec.units import seconds_of
 
 EXPECTED = 'a time in the past, such as "14:30", "2026-12-24 14:30" or "20 min ago"'
 _CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
-_AGO = re.compile(r"(.*?)\s*(?:ago)?", re.DOTALL)
 
 
 def time_of(text: str, now: float) -> float:
@@ -46,6 +45,5 @@ def _on_the_clock(day: str | None, minute: str, second: str | None, now: float) 
 
 
 def _duration_s(text: str) -> float:
-    match = _AGO.fullmatch(text)
-    amount = match[1] if match else text
+    amount = text.removesuffix("ago").rstrip()
     return seconds_of(f"{amount}in" if re.fullmatch(r"[0-9. ]+m", amount) else amount)

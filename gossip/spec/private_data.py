@@ -20,18 +20,16 @@ from gossip.data.recipes import Recipe
 from gossip.data.sources.dates import dates_of
 from gossip.data.sources.differences import unused
 from gossip.data.sources.numerals import is_number
-from gossip.data.sources.preparing import ImageOptions
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.store import Dataset, cache_folder, load_dataset
-from gossip.errors import DataError, SpecError, cause
+from gossip.errors import DataError, SpecError
 from gossip.platforms.files import local_name
 from gossip.privacy.class_sums import around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
 from gossip.privacy.release import in_columns, released, with_split
 from gossip.spec.members_tables import KNOWN_FROM
-from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared
-from gossip.util.atomic_files import write_atomically
+from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
 GUARANTEE = "privacy.json"
 AGAIN = "start again with the same DATA and --epsilon, which spends nothing"
@@ -158,12 +156,9 @@ def synthetic_set(
     # The folder's name becomes the experiment's, so it follows from the release alone.
     mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label))
     name = "photos" if source.photos else "table"
-    work = Preparation(_as_source(release, source, classes), name, mark, ImageOptions(), classes=classes)
+    work = Preparation(_as_source(release, source, classes), name, mark, classes=classes)
     prepared = work.finished() or work.run()
-    try:
-        write_atomically(prepared.folder / GUARANTEE, msgspec.json.encode(Guarantee(*total, real.folder.name)))
-    except OSError as error:
-        raise DataError(f"{prepared.folder / GUARANTEE}: cannot be written ({cause(error)})") from error
+    write_file(prepared.folder / GUARANTEE, msgspec.json.encode(Guarantee(*total, real.folder.name)), durable=True)
     return prepared
 
 

@@ -285,3 +285,11 @@ def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
         file.truncate(1 << 40)
     with pytest.raises(SpecError, match=r"model\.toml: cannot read the experiment file \(more than 1 MB\)"):
         load(tmp_path / "model.toml")
+
+
+def test_a_swarms_spec_without_a_name_is_refused() -> None:
+    """A file gives its experiment a name, but nothing names what a peer sends."""
+    table = json.loads(EXPERIMENT.canonical())
+    del table["name"]
+    with pytest.raises(SpecError, match="name: missing"):
+        from_canonical(json.dumps(table).encode())
