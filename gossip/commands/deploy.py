@@ -7,25 +7,25 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from gossip.commands import data, experiments, own
-from gossip.commands.owner import as_json, key_file, tell_swarm
-from gossip.commands.renting import give_back, look_for_rented, print_orders, rent_missing
+from gossip.commands.options import FOLDER, PATH, as_json, flag, option, text_option
+from gossip.commands.output import print_json
+from gossip.commands.owner import key_file, parse_setting, tell_swarm
 from gossip.errors import GossipError, SpecError
+from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.deploy.queued_swarm import QueuedSwarm
     from gossip.deploy.ssh.deployment import Deployment, StateFolder
-    from gossip.deploy.ssh.failures import HostError
     from gossip.deploy.ssh.hostfile import Host
     from gossip.deploy.ssh.operations import Operations
     from gossip.spec import Experiment
@@ -37,7 +37,7 @@ MEASURED = "measured.json"  # in the deployment's state folder
 # want the same. Linux gives the ports above them to outgoing connections.
 PORTS = range(20_000, 32_000)
 
-by_name = click.option("--name", default="", help="Name of the deployment.  [default: the only one]")
+by_name = text_option("--name", "Name of the deployment.  [default: the only one]")
 
 
 class Commands(click.Group):
@@ -45,27 +45,19 @@ class Commands(click.Group):
     usage; 130 Ctrl-C."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        from gossip.ui.streams import printable
-
         signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt: connections are closed
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
-            print(
-                "\ngossip: interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them",
-                file=sys.stderr,
-            )
-            sys.exit(130)
+            click.echo(err=True)
+            text, status = "interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them", 130
         except GossipError as error:
-            print(f"gossip: {printable(str(error))}", file=sys.stderr)
-            sys.exit(error.exit_status)
+            text, status = str(error), error.exit_status
         except OSError as error:  # on this machine: a full disk, or no permission
             where = error.filename2 or error.filename or _states()
-            print(
-                (f"gossip: {where}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder"),
-                file=sys.stderr,
-            )
-            sys.exit(1)
+            text, status = f"{where}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder", 1
+        click.echo(f"gossip: {printable(text)}", err=True)
+        sys.exit(status)
 
 
 @click.group(cls=Commands)
@@ -74,37 +66,30 @@ def deploy() -> None:
 
 
 @deploy.command()
-@click.argument("spec", metavar="SPEC|DATA", type=click.Path(path_type=Path))
-@click.option(
-    "--hosts", "hostfile", required=True, type=click.Path(path_type=Path), help="Hostfile, with one host per line."
-)
-@click.option("--name", default="", help="Name for the deployment.  [default: the experiment's name]")
-@click.option("--ssh-option", "ssh_options", multiple=True, metavar="NAME=VALUE", help="Option for ssh -o; repeatable.")
-@click.option(
-    "--wheelhouse", default="", metavar="DIR", help="Local folder of wheels to install, for hosts without internet."
-)
-@click.option("--system-site-packages", is_flag=True, help="Use the dependencies that the hosts' Python already has.")
-@click.option("--python", default="python3", show_default=True, help="Python to use on the hosts.")
-@click.option("--data-dir", default="", metavar="DIR", help="Folder on the hosts that holds the data files.")
+@click.argument("spec", metavar="SPEC|DATA", type=PATH)
+@option("--hosts", "Hostfile, with one host per line.", name="hostfile", required=True, type=PATH)
+@text_option("--name", "Name for the deployment.  [default: the experiment's name]")
+@option("--ssh-option NAME=VALUE", "Option for ssh -o; repeatable.", name="ssh_options", multiple=True)
+@text_option("--wheelhouse DIR", "Local folder of wheels to install, for hosts without internet.")
+@flag("--system-site-packages", "Use the dependencies that the hosts' Python already has.")
+@option("--python", "Python to use on the hosts.", default="python3")
+@text_option("--data-dir DIR", "Folder on the hosts that holds the data files.")
 @data.backbone
 @own.classes
 @own.time
 @click.option("--yes", "-y", is_flag=True, help="Rent machines without asking.")
-@click.option("--dry-run", is_flag=True, help="Only print the commands that would rent machines.")
+@flag("--dry-run", "Only print the commands that would rent machines.")
 def up(
     spec: Path,
     hostfile: Path,
     name: str,
-    ssh_options: tuple[str, ...],
     wheelhouse: str,
-    system_site_packages: bool,
-    python: str,
-    data_dir: str,
     backbone: str,
     classes: str,
     time: str,
     yes: bool,
     dry_run: bool,
+    **installing: Any,
 ) -> None:
     """Install gossip on all hosts and start the swarm.
 
@@ -120,29 +105,20 @@ def up(
     """
     from msgspec.structs import replace
 
-    from gossip.data.sources.opening import is_own_data
+    from gossip.commands.renting import print_orders
     from gossip.deploy.ssh.deployment import Options, StateFolder
     from gossip.deploy.ssh.hostfile import read_hostfile
-    from gossip.spec import is_known
     from gossip.spec.sections import NodeSpec
 
-    if not is_known(spec) and is_own_data(spec):
-        experiment = own.begin(spec, classes, time, "", backbone)
-        experiment = replace(
-            experiment, node=NodeSpec()
-        )  # where the data are on this machine is no matter of the hosts
+    if experiments.is_data(spec):
+        # Where the data are on this machine is no matter of the hosts.
+        experiment = replace(own.begin(spec, classes, time, "", backbone), node=NodeSpec())
     elif classes or time:
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
     else:
         experiment = experiments.read(spec, backbone)
     state = StateFolder(_states(), name or experiment.name[:32])
-    options = Options(
-        python=python,
-        wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "",
-        system_site_packages=system_site_packages,
-        data_dir=data_dir,
-        ssh_options=ssh_options,
-    )
+    options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **installing)
     hosts = read_hostfile(hostfile)
     if not dry_run or state.exists():  # a deployment's experiment is compared with this one
         experiment = experiments.ready(experiment)
@@ -151,7 +127,7 @@ def up(
             print_orders(state, state.planned(state.owned(experiment), options, hosts))
             return
         state.plan(experiment, options, hosts)
-        _bring_up(_open(state, partial(rent_missing, is_agreed=yes)))
+        _bring_up(state, yes)
 
 
 @deploy.command()
@@ -166,17 +142,18 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     Example: gossip deploy add ada@lab5 slots=2
     """
     from gossip.deploy.ssh.hostfile import parse_line
+    from gossip.spec import load
 
     state = _state(name)
     with state.alone():
         deployment = state.load()
         newcomers = parse_line(list(host), "add", deployment.hosts)
         for newcomer in newcomers:
-            deployment.plan(newcomer, state.shards())
+            deployment.plan(newcomer, load(state.spec).data.shards)
         state.save(deployment)
         labels = tuple(newcomer.label for newcomer in newcomers)
         try:
-            _bring_up(_open(state, partial(rent_missing, is_agreed=yes, only=labels)), labels)
+            _bring_up(state, yes, labels)
         finally:
             deployment = state.load()
             if set(labels) & set(deployment.unreached):
@@ -187,13 +164,12 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
 @deploy.command()
 @by_name
 @as_json
-@click.option("--watch", is_flag=True, help="Update the table every 2 s, until Ctrl-C.")
-def status(name: str, as_json: bool, watch: bool) -> None:
+@flag("--watch", "Update the table every 2 s, until Ctrl-C.")
+def status(name: str, watch: bool) -> None:
     """Show the state of all hosts and nodes."""
     from rich.live import Live
 
-    from gossip.deploy.ssh.status_table import refuse_failures, status_json, status_table
-    from gossip.observe import strict_json
+    from gossip.deploy.ssh.status_table import status_json, status_table
 
     operations = _open(_state(name))
     console, outcome = operations.console, operations.status()
@@ -204,9 +180,8 @@ def status(name: str, as_json: bool, watch: bool) -> None:
                 outcome = operations.status()
                 live.update(status_table(operations, outcome, console), refresh=True)
     console.print(status_table(operations, outcome, console))
-    if as_json:
-        click.echo(strict_json(status_json(operations, outcome)))
-    refuse_failures(operations, outcome, "asked", with_reasons=True)
+    print_json(status_json(operations, outcome))
+    operations.raise_failures(outcome, "asked", with_reasons=True)
 
 
 @deploy.command()
@@ -216,51 +191,50 @@ def status(name: str, as_json: bool, watch: bool) -> None:
 @by_name
 def logs(what: str, follow: bool, lines: int, name: str) -> None:
     """Print the logs of all nodes, one host or one node."""
-    from gossip.deploy.ssh.status_table import refuse_failures
-    from gossip.ui.streams import printable
-
     operations = _open(_state(name))
     hosts, nodes = _chosen(operations.deployment, what)
     width = max((len(node.name) for node in operations.deployment.nodes), default=2)
 
-    def show(node: str, line: str) -> None:
-        click.echo(f"{node:>{width}} | {printable(line)}")
+    def show(message: dict[str, str], read: object) -> None:
+        click.echo(f"{message['node']:>{width}} | {printable(message['line'])}")
 
-    refuse_failures(operations, operations.follow(hosts, nodes, lines, follow, show), "read", with_reasons=True)
+    request = {"nodes": nodes, "lines": lines, "follow": follow}
+    outcome = operations.on_hosts(hosts, lambda host: operations.call(host, "logs", request, on_piece=show))
+    operations.raise_failures(outcome, "read", with_reasons=True)
 
 
 @deploy.command()
 @by_name
 @key_file
 @as_json
-def pause(name: str, key_file: Path | None, as_json: bool) -> None:
+def pause(name: str, key_file: Path | None) -> None:
     """Pause training on every node.
 
     Paused nodes still answer each other and let others join.
     """
-    _tell("pause", "", name, key_file, as_json)
+    _tell("pause", "", name, key_file)
 
 
 @deploy.command()
 @by_name
 @key_file
 @as_json
-def resume(name: str, key_file: Path | None, as_json: bool) -> None:
+def resume(name: str, key_file: Path | None) -> None:
     """Resume training on every node."""
-    _tell("resume", "", name, key_file, as_json)
+    _tell("resume", "", name, key_file)
 
 
 @deploy.command()
 @by_name
 @key_file
 @as_json
-def stop(name: str, key_file: Path | None, as_json: bool) -> None:
+def stop(name: str, key_file: Path | None) -> None:
     """End the run on every node, for good.
 
     The nodes average their models one last time, save and leave. A run can be continued after `down`, but not after
     `stop`.
     """
-    _tell("stop", "", name, key_file, as_json)
+    _tell("stop", "", name, key_file)
 
 
 @deploy.command(name="set")
@@ -268,28 +242,24 @@ def stop(name: str, key_file: Path | None, as_json: bool) -> None:
 @by_name
 @key_file
 @as_json
-def set_(setting: str, name: str, key_file: Path | None, as_json: bool) -> None:
+def set_(setting: str, name: str, key_file: Path | None) -> None:
     """Change the learning rate or the length of the run.
 
     lr is the peak learning rate. samples is the number of samples that the whole swarm trains on.
     """
-    what, _, value = setting.partition("=")
-    if not value or what not in ("lr", "samples"):
-        raise SpecError(f"{setting}: expected lr=NUMBER or samples=NUMBER")
-    _tell(f"set {what}", value, name, key_file, as_json)
+    _tell(*parse_setting(setting), name, key_file)
 
 
 @deploy.command()
 @by_name
 @as_json
-@click.option(
+@option(
     "--megabytes",
+    "Limit on what a host sends to another, in megabytes. 0 skips the bandwidth measurement.",
     default=4.0,
-    show_default=True,
     type=click.FloatRange(0, 1_000),
-    help="Limit on what a host sends to another, in megabytes. 0 skips the bandwidth measurement.",
 )
-def measure(name: str, as_json: bool, megabytes: float) -> None:
+def measure(name: str, megabytes: float) -> None:
     """Measure the speed of the hosts and their connections.
 
     Shows which host is slow or expensive, and which connection is too slow. Works before, during and after a run.
@@ -304,7 +274,7 @@ def measure(name: str, as_json: bool, megabytes: float) -> None:
 
     state = _state(name)
     operations = _open(state)
-    console, measuring = operations.console, Measuring(state, operations.calls)
+    console, measuring = operations.console, Measuring(operations)
     with state.alone():
         console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
         found = measuring.measure(int(1e6 * megabytes))
@@ -315,38 +285,30 @@ def measure(name: str, as_json: bool, megabytes: float) -> None:
     console.print(measured_table(found, console))
     words = ["gossip", "plan", str(state.spec), "--measured", str(file)]
     click.echo(f"forecast with these machines\n  {shlex.join(words)}")
-    if as_json:
-        click.echo(strict_json(msgspec.to_builtins(found)))
+    print_json(msgspec.to_builtins(found))
     if failed := [host.host for host in found.hosts if host.error]:
         raise GossipError(f"{len(failed)} of {counted(len(found.hosts), 'host')} not measured: {', '.join(failed)}")
 
 
 @deploy.command()
-@click.argument("folder", type=click.Path(path_type=Path, file_okay=False), metavar="DIR")
+@click.argument("folder", type=FOLDER, metavar="DIR")
 @by_name
 @as_json
-@click.option(
-    "--checkpoints",
-    is_flag=True,
-    help="Also fetch each node's newest checkpoint, which is a few times as large as the model.",
-)
-def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
+@flag("--checkpoints", "Also fetch each node's newest checkpoint, which is a few times as large as the model.")
+def collect(folder: Path, name: str, checkpoints: bool) -> None:
     """Fetch the models and events of all nodes.
 
     Saves them in DIR/NODE/, and prints which model is the most accurate. Run it again to fetch only what is new.
     """
-    from gossip.deploy.ssh.collecting import accuracy_of, has_gone_on, result_of
-    from gossip.deploy.ssh.status_table import refuse_failures
-    from gossip.observe import strict_json
+    from gossip.deploy.ssh.collecting import has_gone_on, result_of
     from gossip.runs.class_report import class_lines, score_to_rank
     from gossip.runs.node_result import accuracy_note
-    from gossip.ui.streams import printable
 
     operations = _open(_state(name))
     outcome = operations.collect(folder, checkpoints)
-    found = {node.name: accuracy_of(folder / node.name) for node in operations.deployment.nodes}
-    accuracies = {node: accuracy for node, accuracy in found.items() if accuracy is not None}
-    results = {node: result_of(folder / node) for node in accuracies}
+    found = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
+    results = {node: result for node, result in found.items() if result.get("accuracy") is not None}
+    accuracies = {node: result["accuracy"] for node, result in results.items()}
     # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
     best = max(
         results,
@@ -372,18 +334,16 @@ def collect(folder: Path, name: str, as_json: bool, checkpoints: bool) -> None:
                 "the next one when it finishes, or on down"
             )
         click.echo(f"look at it with\n  gossip eval {shlex.quote(str(folder / best))}")
-    if as_json:
-        failed = {operations.deployment.host(label).target: str(e) for label, e in outcome.failures.items()}
-        click.echo(strict_json({"folder": str(folder), "best": best, "accuracy": accuracies, "failed": failed}))
-    refuse_failures(operations, outcome, "fetched from")
+    failed = {operations.deployment.host(label).target: str(error) for label, error in outcome.failures.items()}
+    print_json({"folder": str(folder), "best": best, "accuracy": accuracies, "failed": failed})
+    operations.raise_failures(outcome, "fetched from")
 
 
 @deploy.command()
 @by_name
-@click.option(
+@flag(
     "--purge",
-    is_flag=True,
-    help="Also delete the environments, runs and models on the hosts, and the owner's key here. Run collect first.",
+    "Also delete the environments, runs and models on the hosts, and the owner's key here. Run collect first.",
 )
 def down(name: str, purge: bool) -> None:
     """Save and stop all nodes, and give back rented machines.
@@ -391,7 +351,7 @@ def down(name: str, purge: bool) -> None:
     `up` continues the run. Before rented machines are given back, the runs on them are copied to this machine, where
     `collect` finds the models.
     """
-    from gossip.deploy.ssh.status_table import refuse_failures
+    from gossip.commands.renting import give_back
 
     state = _state(name)
     with state.going_down(), state.alone(PATIENCE_S):
@@ -402,19 +362,19 @@ def down(name: str, purge: bool) -> None:
         outcome = operations.take_down(purge)
         if operations.deployment.rented_at and outcome.failures and not (outcome.answers or purge):
             more = "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
-            refuse_failures(operations, outcome, "saved", more, with_reasons=True)
-        give_back(state, operations.deployment, operations.console)
+            operations.raise_failures(outcome, "saved", more, with_reasons=True)
+        give_back(operations)
         if purge and not outcome.failures:
-            state.remove()
-        refuse_failures(operations, outcome, "reached", advice)
+            shutil.rmtree(state.path, ignore_errors=True)
+        operations.raise_failures(outcome, "reached", advice)
 
 
 @deploy.command()
 @click.argument("system", type=click.Choice(["slurm", "pbs"], case_sensitive=False))
-@click.argument("spec", type=click.Path(path_type=Path))
+@click.argument("spec", type=PATH)
 @click.argument("words", nargs=-1, metavar="[count=N hours=N ...]")
 @data.backbone
-@click.option("--data-dir", default="", metavar="DIR", help="Folder on the cluster that holds the data files.")
+@text_option("--data-dir DIR", "Folder on the cluster that holds the data files.")
 def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_dir: str) -> None:
     """Print a Slurm or PBS job script that trains a swarm.
 
@@ -423,12 +383,10 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
 
     Example: gossip deploy script slurm mnist-mlp count=8 hours=4 > job.sh; sbatch job.sh
     """
-    from gossip.data.sources.opening import is_own_data
     from gossip.deploy.ssh.features import features_here
     from gossip.deploy.ssh.remote.job_script import job_script
-    from gossip.spec import is_known
 
-    if not is_known(spec) and is_own_data(spec):
+    if experiments.is_data(spec):
         raise SpecError(f"{spec}: data, but a job script needs an experiment file; gossip plan {spec} writes one")
     experiment = experiments.ready(experiments.read(spec, backbone))
     folder = features_here(experiment)  # named in the script, because a job may have another cache
@@ -443,9 +401,9 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
     """What the jobs are told. words: of a hostfile's line. Raises SpecError."""
     import secrets
 
-    from gossip import spec
     from gossip.deploy.queued_swarm import JobPlace, QueuedSwarm
     from gossip.deploy.ssh.connection import shell_word
+    from gossip.deploy.ssh.deployment import files_of
     from gossip.deploy.ssh.hostfile import LISTEN_PORT, parse_line
 
     if experiment.model.init:
@@ -469,9 +427,8 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
         data_dir=data_dir,
     )
     owned = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
-    return swarm.with_files(
-        {"spec.toml": owned.to_toml("recipe.toml"), "recipe.toml": spec.recipe_to_toml(owned.recipe)}
-    )
+    swarm.files.update(files_of(owned))
+    return swarm
 
 
 def _states() -> Path:
@@ -485,32 +442,34 @@ def _state(name: str) -> StateFolder:
     return StateFolder.existing(_states(), name)
 
 
-def _open(state: StateFolder, rent: Callable[..., dict[str, HostError]] | None = None) -> Operations:
-    """The deployment's operations. rent: called with (state, deployment, console) to rent the machines it lacks."""
-    from rich.console import Console
-
+def _open(state: StateFolder) -> Operations:
+    """The deployment's operations, with the addresses that its rented machines have now."""
+    from gossip.deploy.rented.fleet import Fleet
     from gossip.deploy.ssh.operations import Operations
 
-    console, deployment = Console(highlight=False), state.load()
-    absent = rent(state, deployment, console) if rent else look_for_rented(state, deployment)
-    return Operations(state, deployment, console, absent)
+    operations = Operations(state)
+    fleet = Fleet(state, operations.deployment)
+    operations.absent = fleet.refresh() if fleet.hosts() else {}
+    return operations
 
 
-def _bring_up(operations: Operations, only: tuple[str, ...] = ()) -> None:
-    from gossip.deploy.ssh.status_table import refuse_failures
+def _bring_up(state: StateFolder, is_agreed: bool, only: tuple[str, ...] = ()) -> None:
+    from gossip.commands.renting import rent_missing
+    from gossip.deploy.ssh.operations import Operations
     from gossip.ui.console import counted
 
+    operations = Operations(state, is_cancellable=True)
+    operations.absent = rent_missing(operations, is_agreed, only)
     deployment, outcome = operations.deployment, operations.bring_up(only)
-    refuse_failures(
-        operations, outcome, "brought up", "; fix that and run the same command again (the other nodes keep training)"
-    )
+    advice = "; fix that and run the same command again (the other nodes keep training)"
+    operations.raise_failures(outcome, "brought up", advice)
     click.echo(
         f"{deployment.name} is up: {counted(len(deployment.nodes), 'node')} on "
         f"{counted(len(deployment.hosts), 'host')}\n  gossip deploy status --name {deployment.name} --watch"
     )
 
 
-def _tell(command: str, value: str, name: str, key_file: Path | None, as_json: bool) -> None:
+def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
     """Send an owner's command from this machine to any node that it reaches. Raises GossipError."""
     state = _state(name)
     key_file = key_file or state.owner_key
@@ -518,7 +477,7 @@ def _tell(command: str, value: str, name: str, key_file: Path | None, as_json: b
         raise SpecError(
             f"{key_file}: no such key; the experiment names its own owner: give that owner's key with --owner-key FILE"
         )
-    tell_swarm(command, value, _open(state).ticket(), key_file, as_json)
+    tell_swarm(command, value, _open(state).ticket(), key_file)
 
 
 def _chosen(deployment: Deployment, what: str) -> tuple[list[Host], list[str]]:

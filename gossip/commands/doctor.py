@@ -10,32 +10,21 @@ from pathlib import Path
 import click
 
 from gossip.commands import data, experiments
-from gossip.commands.options import meet
+from gossip.commands.options import PATH, meet, text_option
 
 # Verdict -> mark and colour.
 MARKS = {"ok": ("ok", "green"), "warn": ("warn", "yellow"), "bad": ("BAD", "red"), "unknown": ("-", "bright_black")}
 
 
 @click.command()
-@click.argument("spec", required=False, type=click.Path(path_type=Path))
-@click.option(
-    "--join",
-    "ticket",
-    default="",
-    metavar="TICKET",
-    help="Also check the connection to this ticket's swarm; - reads the ticket from standard input.",
+@click.argument("spec", required=False, type=PATH)
+@text_option(
+    "--join TICKET",
+    "Also check the connection to this ticket's swarm; - reads the ticket from standard input.",
+    name="ticket",
 )
-@click.option(
-    "--listen",
-    default="",
-    help="Where to try to accept connections.  [default: port 7700; with --join, any free port]",
-)
-@click.option(
-    "--advertise",
-    default="",
-    metavar="HOST:PORT",
-    help="Where others should reach this node, if it differs from --listen.",
-)
+@text_option("--listen", "Where to try to accept connections.  [default: port 7700; with --join, any free port]")
+@text_option("--advertise HOST:PORT", "Where others should reach this node, if it differs from --listen.")
 @meet
 @data.backbone
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")

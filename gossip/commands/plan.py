@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from gossip.commands import data, experiments
+from gossip.commands.options import PATH, data_dir, is_given, option, text_option
 
 
 class Milliseconds(click.FloatRange):
@@ -22,44 +22,25 @@ class Milliseconds(click.FloatRange):
 
 
 @click.command()
-@click.argument("spec", metavar="SPEC|DATA", type=click.Path(path_type=Path))
-@click.option("--nodes", default=4, show_default=True, type=click.IntRange(1, 100_000), help="Number of nodes.")
+@click.argument("spec", metavar="SPEC|DATA", type=PATH)
+@option("--nodes", "Number of nodes.", default=4, type=click.IntRange(1, 100_000))
 @data.backbone
-@click.option("--data-dir", default="", help="Folder that holds the data files.")
-@click.option(
-    "--upload", default="", metavar="RATE", help='Upload limit per node, such as "1 mbit/s".  [default: none]'
-)
-@click.option(
-    "--round-trip",
-    "round_trip_ms",
+@data_dir
+@text_option("--upload RATE", 'Upload limit per node, such as "1 mbit/s".  [default: none]')
+@option(
+    "--round-trip MS",
+    "Round-trip time between two nodes, in milliseconds.",
+    name="round_trip_ms",
     default=40.0,
-    show_default=True,
-    metavar="MS",
     type=Milliseconds(min=0),
-    help="Round-trip time between two nodes, in milliseconds.",
 )
-@click.option(
-    "--slots",
-    type=click.IntRange(1, 64),
-    help="Number of nodes that share a machine's cores.  [default: one core per node]",
+@option(
+    "--slots", "Number of nodes that share a machine's cores.  [default: one core per node]", type=click.IntRange(1, 64)
 )
-@click.option(
-    "--measured",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Use the machines in this file, written by gossip deploy measure.",
-)
-@click.option(
-    "--seconds",
-    default=5.0,
-    show_default=True,
-    type=click.FloatRange(min=0.1),
-    help="Duration of the measurement, in seconds.",
-)
+@option("--measured FILE", "Use the machines in this file, written by gossip deploy measure.", type=PATH)
+@option("--seconds", "Duration of the measurement, in seconds.", default=5.0, type=click.FloatRange(min=0.1))
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
-@click.pass_context
 def plan(
-    context: click.Context,
     spec: Path,
     nodes: int,
     backbone: str,
@@ -82,17 +63,16 @@ def plan(
 
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """
-    from gossip.deploy.planning.estimate import lines
-    from gossip.deploy.planning.estimate import plan as forecast
+    from gossip.deploy.planning import estimate
     from gossip.deploy.planning.forecast import lines_with_machines, on_machines
     from gossip.deploy.planning.measured import read_measured
     from gossip.observe import strict_json
 
     swarm = None
     if measured is not None:
-        for name, option in (("nodes", "--nodes"), ("round_trip_ms", "--round-trip"), ("slots", "--slots")):
-            if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
-                raise click.UsageError(f"{option} and --measured: the measured file already sets this; leave one out")
+        for name, word in (("nodes", "--nodes"), ("round_trip_ms", "--round-trip"), ("slots", "--slots")):
+            if is_given(name):
+                raise click.UsageError(f"{word} and --measured: the measured file already sets this; leave one out")
         swarm = read_measured(measured)
         nodes = swarm.nodes
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
@@ -100,14 +80,8 @@ def plan(
     experiment = experiment.on_this_machine(data_dir=data_dir, upload=upload)
     if experiment.note:
         click.echo(experiment.note, err=True)
-    found = forecast(
-        experiment,
-        nodes=nodes,
-        round_trip_s=round_trip_ms / 1e3,
-        seconds=seconds,
-        slots=slots or 0,
-    )
+    found = estimate.plan(experiment, nodes=nodes, round_trip_s=round_trip_ms / 1e3, seconds=seconds, slots=slots or 0)
     if swarm is not None and measured is not None:
         found = on_machines(found, experiment, swarm, measured)
-    shown = lines(found) if swarm is None else lines_with_machines(found)
+    shown = estimate.lines(found) if swarm is None else lines_with_machines(found)
     click.echo(strict_json(found) if as_json else "\n".join(shown))

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
+from gossip.deploy.rented.fleet import Fleet
+from gossip.deploy.rented.renting import Order, announce, missing, rent
+from gossip.deploy.ssh.calls import Calls
+from gossip.deploy.ssh.deployment import Deployment, StateFolder
+from gossip.deploy.ssh.failures import HostError
 from gossip.errors import GossipError, SpecError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from gossip.deploy.ssh.deployment import Deployment, StateFolder
-    from gossip.deploy.ssh.failures import HostError
+from gossip.runs import RunFolder
 
 
 def print_orders(state: StateFolder, deployment: Deployment) -> None:
@@ -22,16 +20,11 @@ def print_orders(state: StateFolder, deployment: Deployment) -> None:
 
     Raises GossipError where a cloud that has some of our machines does not say which.
     """
-    import time
-
-    from gossip.deploy.rented.fleet import Fleet
-    from gossip.deploy.rented.renting import missing, orders
-
     fleet = Fleet(state, deployment)
     absent = fleet.refresh(sets_shutdown=False)
     wanted = missing(fleet, absent)
-    for line in orders(fleet, wanted, time.time()):
-        click.echo(shlex.join(line))
+    for line in dict.fromkeys(line for host in wanted for line in Order(fleet, host).lines()):
+        click.echo(line)
     if unknown := {str(error) for error in absent.values() if error.code != "gone"}:
         raise GossipError(
             f"cannot tell whether some of these machines are rented already: {'; '.join(sorted(unknown))}"
@@ -40,17 +33,12 @@ def print_orders(state: StateFolder, deployment: Deployment) -> None:
         click.echo("nothing to rent: up would go straight to the hosts", err=True)
 
 
-def rent_missing(
-    state: StateFolder, deployment: Deployment, console: Console, is_agreed: bool, only: tuple[str, ...] = ()
-) -> dict[str, HostError]:
+def rent_missing(calls: Calls, is_agreed: bool, only: tuple[str, ...]) -> dict[str, HostError]:
     """Rent the machines that are not there, after one question. Returns why some are not there, by the host's label.
 
     is_agreed: do not ask. only: labels of the hosts to rent for; () for all. Raises GossipError where the answer is no.
     """
-    from gossip.deploy.rented.fleet import Fleet
-    from gossip.deploy.rented.renting import announce, missing, prices, rent
-    from gossip.runs import RunFolder
-
+    state, deployment, console = calls.state, calls.deployment, calls.console
     fleet = Fleet(state, deployment)
     if not fleet.hosts():
         return {}
@@ -62,29 +50,20 @@ def rent_missing(
     if wanted:
         for reason in sorted({str(error) for label, error in closed.items() if label in (only or closed)}):
             console.print(f"cannot rent all: {reason}", markup=False)
-        announce(console, prices(fleet, wanted))
+        announce(fleet, wanted, console)
         if not is_agreed and not sys.stdin.isatty():
             raise SpecError("cannot ask for confirmation without a terminal; give --yes to rent without asking")
         if not is_agreed and not click.confirm("Rent them?", default=False):
             raise GossipError("nothing was rented")
-        failures = rent(fleet, wanted, console)
+        failures = rent(fleet, wanted, calls)
         absent = fleet.refresh() | closed | failures
         state.save(deployment)
     return absent
 
 
-def look_for_rented(state: StateFolder, deployment: Deployment) -> dict[str, HostError]:
-    """Find out how the rented machines are reached now. Returns why some are not there, by the host's label."""
-    from gossip.deploy.rented.fleet import Fleet
-
-    fleet = Fleet(state, deployment)
-    return fleet.refresh() if fleet.hosts() else {}
-
-
-def give_back(state: StateFolder, deployment: Deployment, console: Console) -> None:
+def give_back(calls: Calls) -> None:
     """Delete every rented machine, and wait until none is left. Raises GossipError where some are."""
-    from gossip.deploy.rented.fleet import Fleet
-
+    state, deployment, console = calls.state, calls.deployment, calls.console
     if deployment.rented_at:
         with console.status("deleting the rented machines; done once none has been listed for 30 s"):
             Fleet(state, deployment).end_all(console.print)

@@ -10,22 +10,18 @@ from pathlib import Path
 import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
-from gossip.commands.options import meet, open_port
+from gossip.commands.options import flag, join, meet, open_port, text_option
 from gossip.errors import SpecError
 
 
 @click.command()
 @click.argument("what", default="", metavar="[SPEC|RUN]")
-@click.option(
-    "--join", "ticket", default="", metavar="TICKET", help="Ticket of the swarm to join, or - for standard input."
-)
-@click.option("--run-dir", default="", help="Folder for the run, if SPEC or a ticket starts a new one.")
-@click.option("--listen", default="", help="Address on which the new node accepts connections, now and after restarts.")
+@join
+@text_option("--run-dir", "Folder for the run, if SPEC or a ticket starts a new one.")
+@text_option("--listen", "Address on which the new node accepts connections, now and after restarts.")
 @open_port
 @meet
-@click.option(
-    "--install", "is_installed", is_flag=True, help="Write the unit to ~/.config/systemd/user instead of printing it."
-)
+@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="is_installed")
 def unit(
     what: str, ticket: str, run_dir: str, listen: str, open_port: bool | None, meet: tuple[str, ...], is_installed: bool
 ) -> None:
@@ -49,9 +45,8 @@ def unit(
         ticket = sys.stdin.read(8192).strip()
     if ticket or what.endswith(".toml"):
         words = [what] if what else []
-        words += [
-            word for name, value in (("--run-dir", run_dir), ("--listen", listen)) if value for word in (name, value)
-        ]
+        words += ["--run-dir", run_dir] if run_dir else []
+        words += ["--listen", listen] if listen else []
         words += [word for point in meet for word in ("--meet", point)]
         words += [] if open_port is None else ["--open-port" if open_port else "--no-open-port"]
         started = start_detached(words, ticket)

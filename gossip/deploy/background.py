@@ -52,12 +52,11 @@ class DetachedConsole(NodeConsole):
 
     line_every_s = LOG_LINE_EVERY_S
 
-    def __init__(self, report_fd: int, log_bytes_max: int = LOG_BYTES_MAX) -> None:
+    def __init__(self, report_fd: int) -> None:
         """report_fd: the pipe's end to report to; -1 for none. Standard output must be a file until `move_in`."""
         super().__init__()
         self._report_fd = report_fd
         self._log: Path | None = None
-        self._log_bytes_max = log_bytes_max
         self._notices: list[str] = []
 
     def move_in(self, run: Path) -> None:
@@ -87,7 +86,7 @@ class DetachedConsole(NodeConsole):
 
     def _write(self, line: str) -> None:
         super().say(line)
-        if self._log is not None and os.fstat(1).st_size > self._log_bytes_max:
+        if self._log is not None and os.fstat(1).st_size > LOG_BYTES_MAX:
             with contextlib.suppress(OSError):
                 self._log.replace(self._log.with_name(OLDER_LOG_NAME))
                 self._open_log()
@@ -137,8 +136,8 @@ class Started:
     notices: tuple[str, ...] = ()  # what it has said of how others reach it
 
 
-def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = PATIENCE_S) -> Started:
-    """Run `gossip node WORDS` in the background, and wait until it has begun or failed, patience_s at most.
+def start_detached(words: Sequence[str], ticket: str = "") -> Started:
+    """Run `gossip node WORDS` in the background, and wait until it has begun or failed, PATIENCE_S at most.
 
     ticket: passed through standard input, so that no list of processes shows it. Raises GossipError with the node's
     own error.
@@ -153,7 +152,7 @@ def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = P
         os.close(writer)
         try:
             with on_signals(signal.default_int_handler, signal.SIGINT):  # raises KeyboardInterrupt
-                reports, is_over = _read_reports(pipe, patience_s)
+                reports, is_over = _read_reports(pipe)
         except KeyboardInterrupt:
             terminate(process)
             raise SystemExit(130) from None
@@ -164,16 +163,16 @@ def start_detached(words: Sequence[str], ticket: str = "", patience_s: float = P
             raise GossipError(_error_of(read_at(log.fileno(), 1 << 20, 0), reports, process.returncode))
         if "run" not in reports:
             terminate(process)
-            raise GossipError(f"the node had not opened its run folder after {patience_s:g} s, and was stopped")
+            raise GossipError(f"the node had not opened its run folder after {PATIENCE_S:g} s, and was stopped")
     process.returncode = 0  # keeps Popen from warning that the process still runs
     notices = tuple(reports.get("notices", ()))
     return Started(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""), notices)
 
 
-def _read_reports(pipe: PipeReader, patience_s: float) -> tuple[dict[str, Any], bool]:
+def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
     """Returns (what the node reported, whether it ended before it had begun)."""
     reports: dict[str, Any] = {}
-    unread, deadline = b"", time.perf_counter() + patience_s
+    unread, deadline = b"", time.perf_counter() + PATIENCE_S
     while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
         if not select.select([pipe], [], [], min(left_s, 0.25))[0]:  # on Windows, Ctrl-C does not interrupt it
             continue

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-import subprocess
+import socket
 import sys
 import tempfile
 import time
@@ -25,6 +25,7 @@ from gossip.net.tcp import missing_guards, source_address
 from gossip.observe import sync
 from gossip.platforms import IS_WINDOWS, shell
 from gossip.platforms.limits import available_cores, available_memory, load_average, open_files_limits
+from gossip.process.processes import output_of
 from gossip.spec import Experiment
 
 LIBZMQ_MIN = (4, 3, 5)
@@ -243,22 +244,12 @@ def _clock() -> Finding:
     fix = shell.SET_CLOCK
     if time.time() < newest - 86_400:
         return Finding("clock", BAD, f"{now}: before this program was installed", fix)
-    synchronized = _said(["timedatectl", "show", "-p", "NTPSynchronized", "--value"])
+    synchronized = output_of("timedatectl", "show", "-p", "NTPSynchronized", "--value", within_s=3).strip()
     if synchronized == "no":
         return Finding("clock", WARN, f"{now}, not synchronized", fix)
     return Finding("clock", OK, f"{now}, {'synchronized' if synchronized == 'yes' else 'NTP synchronization unknown'}")
 
 
 def _ipv6() -> Finding:
-    import socket
-
     address = source_address(socket.AF_INET6, "2001:db8::1")
     return Finding("ipv6", OK, address or "no IPv6 route; IPv4 is enough")
-
-
-def _said(command: list[str]) -> str:
-    """A command's output; "" where it cannot be run or takes too long."""
-    try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=3, check=False).stdout.strip()
-    except (OSError, subprocess.SubprocessError):
-        return ""

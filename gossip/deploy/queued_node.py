@@ -96,13 +96,13 @@ class QueuedNode:
             may_begin = not has_state and not self.swarm.ticket and is_first(self.swarm, self.number, jobs)
             begins = may_begin and (not ticket or has_tried_joining or (is_new and not has_begun(self.swarm)))
             if begins and time.perf_counter() < self._began + LISTED_WITHIN_S:
-                self._wait(LISTED_WITHIN_S)
+                time.sleep(LISTED_WITHIN_S)
             elif begins:
                 self._forget_the_lost_swarm()
                 return self._live(experiment, "")
             elif not (ticket or has_state):
                 print("waits for another job to begin the swarm", flush=True)
-                self._wait(POLL_EVERY_S)
+                time.sleep(POLL_EVERY_S)
                 is_new = False
             else:
                 try:
@@ -142,10 +142,6 @@ class QueuedNode:
             except OSError:
                 return 0
         return self.place.port
-
-    @staticmethod
-    def _wait(seconds: float) -> None:
-        time.sleep(seconds)
 
     def _jobs(self) -> Mapping[int, BatchJob]:
         """The swarm's jobs; {} where this machine may not ask the queue."""

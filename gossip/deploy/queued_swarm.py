@@ -59,9 +59,6 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
         """As plain data, for the script."""
         return msgspec.to_builtins(self, str_keys=True)
 
-    def with_files(self, files: dict[str, str]) -> QueuedSwarm:
-        return msgspec.structs.replace(self, files=files)
-
     def derived(self, what: str) -> bytes:
         """32 secret bytes for one purpose."""
         return hmac.digest(bytes.fromhex(self.secret), what.encode(), "sha256")

@@ -10,14 +10,13 @@ ends 10 s later unless the user lingers (UserStopDelaySec in logind.conf(5)), wh
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 from gossip.platforms.processes import own_account
 from gossip.process.errors import MachineError
+from gossip.process.processes import output_of, run_checked
 
-ASK_WITHIN_S = 30.0
 SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
 OUTLIVING = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
 OWN_GROUPS = Path("/proc/self/cgroup")
@@ -48,17 +47,17 @@ def words_to_outlive_the_login() -> list:
     """
     groups, user = _groups_and_user()
     asked = [word for name in SETTINGS for word in ("--property", name)]
-    if not is_in_a_login(groups) or not are_ended_at_logout(_output("loginctl", "show-session", *asked), user):
+    if not is_in_a_login(groups) or not are_ended_at_logout(output_of("loginctl", "show-session", *asked), user):
         return []
     ends = f"when {user} logs out, it ends everything that {user} has started (KillUserProcesses=yes in logind.conf)"
     try:
-        if "Linger=yes" not in _output("loginctl", "show-user", user, "--property", "Linger").splitlines():
-            _do("loginctl", "enable-linger", user)
+        if "Linger=yes" not in output_of("loginctl", "show-user", user, "--property", "Linger").splitlines():
+            run_checked("loginctl", "enable-linger", user)
     except OSError as error:
         advice = f"an administrator can change that: sudo loginctl enable-linger {user}"
         raise MachineError("logout", f"{ends}, and {user} may not change that ({error}); {advice}") from error
     try:
-        _do(*OUTLIVING, "true")
+        run_checked(*OUTLIVING, "true")
     except OSError as error:
         advice = f"an administrator can change that: KillExcludeUsers=root {user} in logind.conf"
         raise MachineError("logout", f"{ends}, and has no systemd-run --user ({error}); {advice}") from error
@@ -82,12 +81,12 @@ def _outliving_the_desktop(what: str, unit: str, user: str) -> list:
     words = []
     if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these do not end with the desktop
         try:
-            _do(*OUTLIVING, "true")
+            run_checked(*OUTLIVING, "true")
         except OSError as error:
             _warn(what, f"it belongs to {unit}, and systemd-run --user fails ({error})")
             return []
         words = list(OUTLIVING)
-    if "Linger=no" in _output("loginctl", "show-user", user, "--property", "Linger").splitlines():
+    if "Linger=no" in output_of("loginctl", "show-user", user, "--property", "Linger").splitlines():
         _warn(what, "systemd ends a desktop's programs then; to keep it running: loginctl enable-linger")
     return words
 
@@ -102,24 +101,3 @@ def _groups_and_user() -> tuple:
         return OWN_GROUPS.read_text(), own_account().pw_name
     except (OSError, KeyError):
         return "", ""
-
-
-def _do(*words: str) -> str:
-    """Run a command, and return its output. Raises OSError with the last line of its errors."""
-    try:
-        done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=ASK_WITHIN_S, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise OSError(f"{words[0]} does not answer") from error
-    if done.returncode:
-        raise OSError((done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1])
-    return done.stdout
-
-
-def _output(*words: str) -> str:
-    """What a command prints; "" where it fails, as without systemd."""
-    try:
-        return _do(*words)
-    except OSError:
-        return ""

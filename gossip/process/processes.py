@@ -19,6 +19,7 @@ from typing import IO, Any
 from gossip.platforms.processes import ask_to_stop, boot_id, born_at, kill_process, spawn
 
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
+ASK_WITHIN_S = 30.0  # for a short command
 LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
 THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -122,6 +123,27 @@ def end_processes(
 
 
 # -- What it has printed ------------------------------------------------------------------------------
+
+
+def run_checked(*words: str, within_s: float = ASK_WITHIN_S) -> str:
+    """Run a short command, and return its output. Raises OSError with the last line of its errors."""
+    try:
+        done = subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=within_s, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise OSError(f"{words[0]} does not answer") from error
+    if done.returncode:
+        raise OSError((done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1])
+    return done.stdout
+
+
+def output_of(*words: str, within_s: float = ASK_WITHIN_S) -> str:
+    """What a short command prints; "" where it fails, or is not there."""
+    try:
+        return run_checked(*words, within_s=within_s)
+    except OSError:
+        return ""
 
 
 def last_lines(log: Path, begin: int = 0) -> list[str]:

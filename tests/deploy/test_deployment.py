@@ -131,3 +131,13 @@ def test_a_model_from_before_its_node_went_on_is_known(tmp_path: Path) -> None:
         lines = (json.dumps({"t": 1.0, "node": "n0", "event": name}) + "\n" for name in names)
         (tmp_path / "events.jsonl").write_text("".join(lines), encoding="utf-8")
         assert has_gone_on(tmp_path) is expected
+
+
+def test_up_notices_a_second_down(tmp_path: Path) -> None:
+    """While `up` looks for the sign of `down`, it must not keep the lock that an earlier `down` has left."""
+    up, down = StateFolder(tmp_path, "lab"), StateFolder(tmp_path, "lab")
+    up.path.mkdir()
+    for _ in range(2):
+        assert not up.is_going_down()
+        with down.going_down():
+            assert up.is_going_down()

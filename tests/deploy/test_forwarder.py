@@ -6,6 +6,7 @@ import json
 import socket
 import sys
 from collections.abc import Iterator
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -45,10 +46,12 @@ def test_nobody_uses_it_without_the_jobs_password(port: int) -> None:
     assert ask(port, b"\x05\x01\x02", b"\x01\x06gossip\x05wrong") == [b"\x05\x02", b"\x01\x01"]
 
 
-def test_what_listens_on_the_login_node_alone_stays_its_own(port: int) -> None:
+@pytest.mark.parametrize(("kind", "host"), [(1, "127.0.0.1"), (4, "::ffff:127.0.0.1")])
+def test_what_listens_on_the_login_node_alone_stays_its_own(port: int, kind: int, host: str) -> None:
     password = password_of(SECRET).encode()
     log_in = b"\x01\x06gossip" + bytes([len(password)]) + password
-    *_, answer = ask(port, b"\x05\x01\x02", log_in, b"\x05\x01\x00\x01\x7f\x00\x00\x01" + port.to_bytes(2, "big"))
+    request = bytes([5, 1, 0, kind]) + ip_address(host).packed + port.to_bytes(2)
+    *_, answer = ask(port, b"\x05\x01\x02", log_in, request)
     assert answer[:2] == bytes([5, forwarder.DENIED])
 
 

@@ -37,7 +37,7 @@ def test_a_usual_hostfile() -> None:
         Host(target="2001:db8::7", port=22, python="/opt/python3.12/bin/python3"),
         Host(target="192.0.2.9", advertise="gate.example:7801", slots=3),
     ]
-    assert hosts[2].listen_endpoint(0) == "tcp://0.0.0.0:9000"
+    assert hosts[2].place_of(0, shard=3) == {"port": 9000, "shard": 3, "advertise": ""}
     assert [hosts[3].advertised_address(slot) for slot in (0, 1)] == ["203.0.113.5:7700", "203.0.113.5:7701"]
     assert hosts[5].advertised_address(2) == "gate.example:7803"
     assert hosts[0].advertised_address(0) == ""

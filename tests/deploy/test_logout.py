@@ -214,7 +214,8 @@ def prepare(root: Path, key: str) -> None:
 @pytest.mark.timeout(1_800)  # most of it for installing Debian
 def test_a_node_goes_on_after_the_logout(box: Box) -> None:
     """And where ada may not have that, `up` says so, and who can put it right."""
-    start = {"nodes": [{"node": "n0", "words": []}], "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}
+    nodes = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
+    start = {"nodes": nodes, "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}
     (node,) = box.call("start", **start)["nodes"]
     assert node["pid"] and box.call("status")["nodes"][0]["pid"] == node["pid"]
     assert box.call("stop", goodbye_s=10.0, purge=False)["stopped"] == ["n0"]

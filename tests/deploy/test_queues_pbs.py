@@ -57,8 +57,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> QueueHome:
 
 
 def request(*nodes: str) -> dict[str, Any]:
-    words = ["spec.toml", "--listen", "tcp://0.0.0.0:7700", "--shard", "0"]
-    wanted = [{"node": node, "words": words} for node in nodes]
+    wanted = {node: {"port": 7700, "shard": 0, "advertise": ""} for node in nodes}
     return {"nodes": wanted, "files": {"spec.toml": ""}, "data_dir": "", "ticket": ""}
 
 

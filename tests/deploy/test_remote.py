@@ -57,7 +57,7 @@ def call(ssh: Ssh, action: str, python: str = sys.executable, **more: Any) -> di
 def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
     """A probe leaves no trace."""
     found = call(connect(), "probe")
-    assert found["stamp"] == {} and found["wheels"] == {} and found["nodes"] == [] and found["free_bytes"] > 0
+    assert found["stamp"] == {} and found["wheels"] == {} and found["nodes"] == []
     assert not (tmp_path / ".gossip").exists()
 
 
@@ -115,7 +115,7 @@ def test_a_login_that_starts_another_shell(connect: Connect, tmp_path: Path, she
     """`exec fish` in .bashrc: that shell reads what was meant for Python, and runs none of it."""
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
-    ssh = connect(f"cd {tmp_path}; exec {shell}")
+    ssh = connect(f"cd {tmp_path}; cat | {shell}")  # a pipe, as from sshd
     before = set(tmp_path.iterdir())
     with pytest.raises(HostError, match="starts another shell instead of running the command"):
         call(ssh, "probe")
@@ -343,10 +343,11 @@ def test_a_node_that_died_goes_on_in_its_own_run_folder(connect: Connect, tmp_pa
     python.parent.mkdir(parents=True)
     python.write_text('#!/bin/sh\necho "$@"\ncat\n')
     python.chmod(0o700)
-    wanted = [{"node": "n0", "words": ["spec.toml"]}]
+    wanted = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
     call(connect(), "start", nodes=wanted, ticket="SECRET", ready_within_s=20.0, files={"spec.toml": ""}, data_dir="")
     words, ticket = (run.parent / "start.log").read_text().splitlines()
-    assert words == f"-P -m gossip node spec.toml --run-dir {run} --name n0 --detached -1 --join -"
+    place = "--listen tcp://0.0.0.0:7700 --shard 0"
+    assert words == f"-P -m gossip node spec.toml {place} --run-dir {run} --name n0 --detached -1 --join -"
     assert ticket == "SECRET"
     assert {path.name for path in run.parent.iterdir()} == {"run", "start.log", "process.json"}
 
@@ -373,8 +374,32 @@ def test_a_damaged_copy_is_not_used(connect: Connect, tmp_path: Path) -> None:
     """The hash says so before pip sees it."""
     wheel = tmp_path / "some.whl"
     wheel.write_bytes(b"as sent")
-    upload = ssh_module.Upload(wheel, "0" * 64)
+    upload = ssh_module.Upload(wheel, wheel.name, "0" * 64)
     request = {"action": "install", "root": "~/.gossip/test/lab1", "files": [upload.header()], "wheels": [wheel.name]}
     with pytest.raises(HostError, match=r"the copy of some\.whl is not what was sent"):
         connect().call(LAB, sys.executable, request, uploads=[upload])
     assert not list((tmp_path / ".gossip").rglob("*.whl"))
+
+
+@pytest.mark.parametrize(("lines", "expected"), [(0, []), (2, ["b", "c"]), (9, ["a", "b", "c"])])
+def test_the_last_lines_of_a_log(connect: Connect, tmp_path: Path, lines: int, expected: list[str]) -> None:
+    """`logs -n 0 -f` asks for new lines only."""
+    write_atomically(tmp_path / ".gossip/test/lab1/nodes/n0/start.log", b"a\nb\nc\n")
+    shown = []
+    call(connect(), "logs", nodes=[], lines=lines, follow=False, on_piece=lambda one, read: shown.append(one["line"]))
+    assert shown == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("printed", "code"),
+    [("", "no answer"), ('@gossip {"file": "n0/run.json", "offset": 0, "bytes": 9, "sha256": ""}', "cut off")],
+)
+def test_a_host_that_hangs(
+    connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, printed: str, code: str
+) -> None:
+    """Before its first message, or in the middle of a file."""
+    monkeypatch.setattr(ssh_module, "ANSWER_TIMEOUT_S", 1.0)
+    with pytest.raises(HostError) as raised:
+        collect(connect(f"echo '{printed}'; cat >/dev/null; exec sleep 60"), tmp_path / "got")
+    assert raised.value.code == code

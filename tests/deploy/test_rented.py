@@ -227,6 +227,19 @@ def test_a_dry_run_without_orders_says_why(user: User) -> None:
     assert "run-instances" in dry.output and "az vm create" not in dry.output
 
 
+def test_a_closed_machine_does_not_close_the_others_at_its_place(user: User) -> None:
+    line = HOSTS.splitlines()[0]
+    user.hosts.write_text(f"{line}\n{line} closed")
+    user.types(*user.up)
+    assert any("--allow=tcp:7700-7763" in command for command in user.state()["commands"])
+
+
+def test_a_refused_list_is_not_blamed_on_a_kind_of_machine(user: User) -> None:
+    user.hosts.write_text(HOSTS.splitlines()[1])
+    user.change(refusals=[("^aws ", "An error occurred (UnsupportedOperation)")])
+    assert "Amazon EC2: An error occurred (UnsupportedOperation)" in user.types(*user.up).output
+
+
 def test_what_was_taken_away_is_replaced(user: User) -> None:
     """By the same name, for the same nodes; nothing else is ordered."""
     user.types(*user.up)

@@ -16,16 +16,6 @@ from gossip.deploy.planning.verdict import mbits
 from gossip.ui.console import Text, counted, printable, table_that_fits
 
 MATRIX_MAX = 20  # hosts: more fit on no terminal
-COLUMNS = (
-    "host",
-    "nodes",
-    "threads\neach",
-    "steps\n/s",
-    "price\n/h",
-    "steps\nfor 1.00",
-    "mbit/s\nup",
-    "mbit/s\ndown",
-)
 FIRST_TO_GO = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
 
 
@@ -34,8 +24,8 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
     up, down = swarm.bandwidths()
     rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
-    columns = [name for name in COLUMNS if has_price or name not in ("price\n/h", "steps\nfor 1.00")]
-    kept = [[row[COLUMNS.index(name)] for name in columns] for row in rows]
+    columns = [name for name in rows[0] if has_price or name not in ("price\n/h", "steps\nfor 1.00")]
+    kept = [[row[name] for name in columns] for row in rows]
     parts: list[RenderableType] = [table_that_fits(swarm.name, columns, kept, FIRST_TO_GO, console, console.width)]
     parts += [Text(f"  {printable(f'{host.host}: {host.error}')}", style="red") for host in swarm.hosts if host.error]
     parts += [Text(f"  {printable(note)}", style="yellow") for note in _notes(swarm)]
@@ -53,17 +43,17 @@ def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
         yield f"busy with something else, so that steps take longer: {', '.join(slowed)}"
 
 
-def _row(host: HostFigures, up: float | None, down: float | None) -> list[str]:
-    return [
-        host.host,
-        str(host.slots),
-        str(host.threads or "-"),
-        f"{host.steps_per_s:,.0f}" if host.costs else "-",
-        f"{host.price_per_hour:g}" if host.price_per_hour else "-",
-        _rounded(host.steps_per_money) if host.steps_per_money else "-",
-        "-" if up is None else mbits(up),
-        "-" if down is None else mbits(down),
-    ]
+def _row(host: HostFigures, up: float | None, down: float | None) -> dict[str, str]:
+    return {
+        "host": host.host,
+        "nodes": str(host.slots),
+        "threads\neach": str(host.threads or "-"),
+        "steps\n/s": f"{host.steps_per_s:,.0f}" if host.costs else "-",
+        "price\n/h": f"{host.price_per_hour:g}" if host.price_per_hour else "-",
+        "steps\nfor 1.00": _rounded(host.steps_per_money) if host.steps_per_money else "-",
+        "mbit/s\nup": "-" if up is None else mbits(up),
+        "mbit/s\ndown": "-" if down is None else mbits(down),
+    }
 
 
 def _rounded(count: float) -> str:
@@ -100,27 +90,23 @@ def _cell(link: LinkFigures | None) -> str:
     return f"{rate}, {'closed' if link.round_trip_s is None else _ms(link.round_trip_s)}"
 
 
-def _ms(seconds: float | None) -> str:
-    return "-" if seconds is None else f"{1e3 * seconds:.3g}"
+def _ms(seconds: float) -> str:
+    return f"{1e3 * seconds:.3g}"
 
 
 def _summary(links: list[LinkFigures]) -> list[str]:
     """Median and worst of all links, and how many cannot be dialled."""
-    dialled = sorted((link for link in links if link.round_trip_s is not None), key=lambda link: link.round_trip_s or 0)
-    measured = sorted((link for link in links if link.bytes_per_s is not None), key=lambda link: link.bytes_per_s or 0)
+    named = {f"{link.sender} to {link.receiver}": link for link in links}
+    dialled = {name: link.round_trip_s for name, link in named.items() if link.round_trip_s is not None}
+    rates = {name: link.bytes_per_s for name, link in named.items() if link.bytes_per_s is not None}
     found = []
     if dialled:
-        median, worst = statistics.median(link.round_trip_s or 0 for link in dialled), dialled[-1]
-        found.append(
-            f"round trip  median {_ms(median)} ms, worst {_ms(worst.round_trip_s)}: {worst.sender} to {worst.receiver}"
-        )
-    if measured:
-        middle, slowest = statistics.median(link.bytes_per_s or 0 for link in measured), measured[0]
-        found.append(
-            f"mbit/s      median {mbits(middle)}, worst {mbits(slowest.bytes_per_s or 0)}: "
-            f"{slowest.sender} to {slowest.receiver}; "
-            f"measured for {counted(len(measured), 'way')} of {len(links):,}"
-        )
+        median, worst = statistics.median(dialled.values()), max(reversed(dialled), key=lambda name: dialled[name])
+        found.append(f"round trip  median {_ms(median)} ms, worst {_ms(dialled[worst])}: {worst}")
+    if rates:
+        median, worst = statistics.median(rates.values()), min(rates, key=lambda name: rates[name])
+        share = f"measured for {counted(len(rates), 'way')} of {len(links):,}"
+        found.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
     if len(dialled) < len(links):
         found.append(f"closed      {len(links) - len(dialled):,} of {len(links):,} connections cannot be opened")
     return found

@@ -7,7 +7,6 @@ by a command that was killed are found, and so are those that were taken away.
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -22,11 +21,11 @@ from gossip.deploy.rented.program import Accounts, machines_at, run
 from gossip.deploy.rented.shutdown_timer import Ends, time_of_day
 from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
-from gossip.deploy.ssh.hostfile import LISTEN_PORT, SLOTS_MAX, Host
+from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.rental import Rental
 from gossip.errors import GossipError
+from gossip.process.processes import run_checked
 
-PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
 AT_ONCE_MAX = 8  # commands of the clouds' programs
 POLL_EVERY_S = 3.0
 QUIET_S = 30.0  # nothing may have been there for so long: an order that was under way turns up within it
@@ -56,17 +55,7 @@ class Fleet:
         """The machine's name at its cloud: it ends with that of its first node."""
         return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
 
-    def values(self, host: Host) -> dict[str, str]:
-        """The placeholders of the clouds' commands about a machine that do not depend on the time."""
-        rental = rental_of(host)
-        return self._values_at(rental.place) | {
-            "name": self.name_of(host),
-            "type": rental.type,
-            "ports": PORTS,
-            "public_key": str(self.key.with_suffix(".pub").absolute()),
-        }
-
-    def _values_at(self, place: str) -> dict[str, str]:
+    def values_at(self, place: str) -> dict[str, str]:
         return {"swarm": self.swarm, "place": place}
 
     # -- What there is -------------------------------------------------------------------------------
@@ -83,19 +72,16 @@ class Fleet:
         self._off = [machine for machine in listed if not machine.runs]
         absent: dict[str, HostError] = {}
         for position, host in enumerate(self.deployment.hosts):
-            if (rental := host.rental) is None:
+            if host.rental is None:
                 continue
             machine = by_name.get(self.name_of(host))
-            if error := silent.get((rental.cloud, rental.place)):
+            if error := silent.get(place_of(host)):
                 if not host.ssh_options:  # else its last address is good enough
                     absent[host.label] = error
             elif machine is None or not machine.runs or not machine.address:
-                was_rented = (rental.cloud, rental.place) in self.deployment.rented_at
-                why = (
-                    "no longer exists: the cloud took it back, or its hours are over"
-                    if was_rented
-                    else "is not rented now"
-                )
+                why = "is not rented now"
+                if place_of(host) in self.deployment.rented_at:
+                    why = "no longer exists: the cloud took it back, or its hours are over"
                 absent[host.label] = HostError("gone", f"{why}; up rents one")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
             else:
@@ -110,18 +96,13 @@ class Fleet:
         def order(machine: RentedMachine) -> None:
             now = time.time()
             over_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600  # 0: no host of ours
-            values = self._values_at(machine.place) | {"name": machine.name, "end": time_of_day(over_at, now)}
+            values = self.values_at(machine.place) | {"name": machine.name, "end": time_of_day(over_at, now)}
             try:
                 self.ends.order(clouds[machine.place], values)
             except HostError as error:
                 self._endless.add(machine.name)
-                print(
-                    (
-                        f"gossip: {machine.name} has no shutdown time, and none can be set: {error}; it is billed "
-                        "until you run down"
-                    ),
-                    file=sys.stderr,
-                )
+                problem = f"{machine.name} has no shutdown time, and none can be set: {error}"
+                print(f"gossip: {problem}; it is billed until you run down", file=sys.stderr)
 
         due = [one for one in listed if one.place in clouds and not self.ends.has(one.name)]
         with ThreadPoolExecutor(AT_ONCE_MAX) as pool:
@@ -136,7 +117,7 @@ class Fleet:
 
         Where we cannot see what exists, nothing may be ordered: `down` could not say that it is gone.
         """
-        places = {host.label: (rental_of(host).cloud, rental_of(host).place) for host in self.hosts()}
+        places = {host.label: place_of(host) for host in self.hosts()}
         _, silent = self._listed([place for place in {*places.values()} if place not in self.deployment.rented_at])
         return {label: silent[place] for label, place in places.items() if place in silent}
 
@@ -145,7 +126,7 @@ class Fleet:
 
         def ask(place: Place) -> list[RentedMachine] | HostError:
             try:
-                found = machines_at(CLOUDS[place[0]], self._values_at(place[1]))
+                found = machines_at(CLOUDS[place[0]], self.values_at(place[1]))
                 if not found:
                     self.accounts.check(*place)
                 return found
@@ -178,10 +159,9 @@ class Fleet:
         """The key that opens the machines, and the one that they all show. Raises GossipError."""
         for path in (self.key, self.host_key):
             if not path.exists():
-                words = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", self.swarm, "-f", str(path)]
                 try:
-                    subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=True)
-                except (OSError, subprocess.CalledProcessError) as error:
+                    run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", self.swarm, "-f", str(path))
+                except OSError as error:
                     raise GossipError(f"{path}: ssh-keygen cannot make this key ({error})") from error
         kind, text, *_ = self.host_key.with_suffix(".pub").read_text(encoding="utf-8").split()
         (self.state.path / "known_hosts").write_text(f"* {kind} {text}\n", encoding="utf-8")
@@ -226,7 +206,7 @@ class Fleet:
             cloud = CLOUDS[name]
             if ids := [one.id for one in machines if one.place == place]:
                 try:
-                    run(cloud, cloud.delete, self._values_at(place), ids, fine=cloud.gone)
+                    run(cloud, cloud.delete, self.values_at(place), ids, fine=cloud.gone)
                 except HostError as error:
                     errors[name, place] = error
         return errors
@@ -238,7 +218,7 @@ class Fleet:
             cloud = CLOUDS[name]
             try:
                 for command in cloud.close:
-                    run(cloud, command, self._values_at(place), fine=cloud.gone)
+                    run(cloud, command, self.values_at(place), fine=cloud.gone)
             except HostError as error:
                 errors[name, place] = error
         return errors
@@ -253,3 +233,7 @@ def rental_of(host: Host) -> Rental:
     """A rented host's rental."""
     assert host.rental is not None
     return host.rental
+
+
+def place_of(host: Host) -> Place:
+    return rental_of(host).cloud, rental_of(host).place

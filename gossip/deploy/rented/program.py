@@ -86,6 +86,8 @@ def _finished(cloud: Cloud, line: Sequence[str]) -> subprocess.CompletedProcess[
 def _explained(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
     lines = [line.strip(" -") for line in text.splitlines() if line.strip(" -")]
     for pattern, code, sentence in cloud.errors:
+        if "{type}" in sentence and "type" not in values:  # the command was about no single machine
+            continue
         if found := next((match for line in lines if (match := re.search(pattern, line))), None):
             said = found.string if len(found.string) <= SAID_MAX else found.string[found.start() :][:SAID_MAX] + "..."
             return HostError(code, f"{cloud.title}: {sentence.format(words=said, **values)}")

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
+import msgspec
 from rich.console import Console
 
-from gossip.deploy.ssh.connection import HostError, News, Ssh, Upload
-from gossip.deploy.ssh.deployment import Deployment
+from gossip.deploy.ssh.connection import HostError, Ssh, Upload
+from gossip.deploy.ssh.deployment import StateFolder
 from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.observe import Event
+from gossip.ui.console import counted
 
 AT_ONCE_MAX = 32  # hosts worked on at the same time
 READING = ("status", "logs", "collect")  # actions that change nothing
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -43,70 +41,88 @@ class Outcome:
 
 
 class Calls:
-    """The connections to the hosts of one deployment."""
+    """The connections to the hosts of one deployment, and the table that shows their progress."""
 
-    def __init__(
-        self,
-        deployment: Deployment,
-        console: Console,
-        absent: dict[str, HostError] | None = None,
-        kept: Path | None = None,
-    ) -> None:
-        """absent: why rented machines are not there, by label. kept: holds what they left here."""
-        self.deployment, self._console = deployment, console
-        self.absent, self._kept = absent or {}, kept
-        self.is_cancelled: Callable[[], bool] = lambda: False  # for `up`: whether `down` was called meanwhile
-        self.ssh = Ssh(deployment.options.ssh_options)
+    def __init__(self, state: StateFolder, is_cancellable: bool = False) -> None:
+        """is_cancellable: for `up`, which ends when `down` is called meanwhile. Raises SpecError."""
+        self.state, self.deployment, self._is_cancellable = state, state.load(), is_cancellable
+        self.absent: dict[str, HostError] = {}  # why rented machines are not there, by label
+        self.ssh = Ssh(self.deployment.options.ssh_options)
+        self.console = Console(highlight=False)
+        self.table = HostTable(self.console, ())
 
-    def call(
-        self, host: Host, news: News, action: str, uploads: Sequence[Upload] = (), on_piece: Any = None, **fields: Any
-    ) -> dict[str, Any]:
-        """Call one host's program; for a machine that was given back, read what it has left here. Raises HostError."""
-        root, is_here = f"~/.gossip/{self.deployment.name}/{host.label}", False
-        if host.label in self.absent:
-            if action not in READING or self._kept is None or not (self._kept / host.label).is_dir():
+    def showing(self, hosts: Sequence[Host]) -> HostTable:
+        """A context in which the progress of these hosts is shown."""
+        self.table = HostTable(self.console, hosts)
+        return self.table
+
+    def call(self, host: Host, action: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
+        """Call one host's program; for a machine that was given back, read what it has left here. Raises HostError.
+
+        fields: of the request. options: those of `Ssh.call`.
+        """
+        root, is_here = self.deployment.root_on(host), host.label in self.absent
+        if is_here:
+            kept = self.state.kept / host.label
+            if action not in READING or not kept.is_dir():
                 raise self.absent[host.label]
-            root, is_here = str((self._kept / host.label).absolute()), True
-        request = host.told | {"action": action, "root": root, **fields}
-        python = host.python or self.deployment.options.python
-        more = {"on_piece": on_piece} if on_piece else {}
-        return self.ssh.call(host, python, request, uploads=uploads, on_news=news, is_here=is_here, **more)
+            root = str(kept.absolute())
+        request = {"action": action, "root": root, "queue": msgspec.to_builtins(host.queue), **fields}
+        options.setdefault("on_news", partial(self.table.news, host.label))
+        return self.ssh.call(host, host.python or self.deployment.options.python, request, is_here=is_here, **options)
 
-    def on_hosts(self, hosts: Sequence[Host], board: HostTable | None, work: Callable[[Host, News], T]) -> Outcome:
-        """Call work(host, news) for all hosts in parallel, and gather answers and HostErrors.
+    def send(self, host: Host, action: str, uploads: Sequence[Upload], **fields: Any) -> None:
+        """A call that is followed by files. Raises HostError."""
+        self.call(host, action, fields | {"files": [upload.header() for upload in uploads]}, uploads=uploads)
+
+    def ask(self, hosts: Sequence[Host], action: str, **fields: Any) -> Outcome:
+        """Send the same request to all these hosts, without showing it."""
+        call = partial(self.call, action=action, fields=fields, on_news=lambda text: None)
+        return self.on_hosts(hosts, call, is_shown=False)
+
+    def on_hosts(
+        self, hosts: Sequence[Host], work: Callable[[Host], Any], *, is_shown: bool = True, at_once: int = AT_ONCE_MAX
+    ) -> Outcome:
+        """Call work(host) for all hosts in parallel, and gather answers and HostErrors.
 
         Any other exception, KeyboardInterrupt among them, closes all connections and is raised again.
         """
-        outcome = Outcome()
-        if not hosts:
-            return outcome
-        with ThreadPoolExecutor(min(AT_ONCE_MAX, len(hosts))) as pool:
-            waiting = {}
-            for host in hosts:
-                news: News = partial(board.news, host.target) if board else lambda text: None
-                if board:
-                    board.connecting(host.target)
-                waiting[pool.submit(work, host, news)] = host
+        self._check_cancelled()
+        outcome, waiting = Outcome(), {}
+        with ThreadPoolExecutor(at_once) as pool:
             try:
+                for host in hosts:
+                    if is_shown:
+                        self.table.news(host.label, "")
+                    waiting[pool.submit(work, host)] = host.label
                 while waiting:
                     done, _ = wait(waiting, timeout=0.2, return_when=FIRST_COMPLETED)
                     for future in done:
-                        host = waiting.pop(future)
+                        label = waiting.pop(future)
                         try:
-                            outcome.answers[host.label] = future.result()
+                            outcome.answers[label] = future.result()
                         except HostError as error:
-                            outcome.failures[host.label] = error
-                            if board:
-                                board.failed(host.target, str(error))
-                    if self.is_cancelled():
-                        raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this ends here")
+                            outcome.failures[label] = error
+                            if is_shown:
+                                self.table.failed(label, str(error))
+                    self._check_cancelled()
             except BaseException:
                 self.ssh.close()
+                pool.shutdown(cancel_futures=True)
                 raise
         return outcome
 
-    @contextmanager
-    def board(self) -> Iterator[HostTable]:
-        """Shows the progress of every host."""
-        with HostTable(self._console, [host.target for host in self.deployment.hosts]) as board:
-            yield board
+    def _check_cancelled(self) -> None:
+        if self._is_cancellable and self.state.is_going_down():
+            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this ends here")
+
+    def raise_failures(self, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False) -> None:
+        """Raises GossipError that names the hosts that failed; returns where none did.
+
+        done: completes "could not be ...". with_reasons: include each host's error, where it was not printed before.
+        """
+        if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
+            reasons = "".join(f"\n  {name}: {error}" for name, error in failed)
+            words = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
+            hosts = counted(len(self.deployment.hosts), "host")
+            raise GossipError(f"{len(failed)} of {hosts} could not be {done}{words}{advice}")

@@ -13,6 +13,7 @@ import os
 import random
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import tempfile
@@ -20,19 +21,20 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 from gossip.deploy.ssh.failures import SHELL_STATUS, HostError, TurnedAwayError, failure_of
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.remote import program
+from gossip.deploy.ssh.remote.files import COPY_BYTES, file_hash
 from gossip.deploy.ssh.remote.replies import MARK
 from gossip.errors import GossipError, SpecError
 
 CONNECT_TIMEOUT_S = 10
 KEPT_OPEN_S = 60  # an unused connection is closed after this time
 ANSWER_TIMEOUT_S = 60.0  # without any message; long actions send a heartbeat every ten seconds
-COPY_BYTES = 1 << 18
 
 # Connections that may log in at the same time. From 10 on, sshd begins to refuse others (MaxStartups 10:30:100 in
 # sshd_config(5)), and behind a jump host all of them log in at the same sshd.
@@ -79,23 +81,23 @@ class Upload:
     """A file that is sent after a request."""
 
     path: Path
+    name: str  # its path within the host's folder
     sha256: str
 
     @classmethod
-    def of(cls, path: Path) -> Upload:
-        """Raises SpecError."""
+    def of(cls, path: Path, folder: Path) -> Upload:
+        """folder: the one here that corresponds to the host's. Raises SpecError."""
         try:
-            with path.open("rb") as file:
-                return cls(path, hashlib.file_digest(file, "sha256").hexdigest())
+            return cls(path, path.relative_to(folder).as_posix(), file_hash(path))
         except OSError as error:
             raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
 
     def header(self) -> list[Any]:
-        return [self.path.name, self.path.stat().st_size, self.sha256]
+        return [self.name, self.path.stat().st_size, self.sha256]
 
 
 News = Callable[[str], None]  # takes a line of progress
-Read = Callable[[int], bytes]  # returns up to so many bytes from the host
+Read = Callable[[int], bytes]  # returns up to so many bytes from the host; raises TimeoutError
 Piece = Callable[[dict[str, Any], Read], None]  # takes a message that is no answer, and reads the data that follows it
 
 
@@ -108,7 +110,7 @@ class Ssh:
             if not re.fullmatch(r"[A-Za-z]+[= ].+", option):
                 raise SpecError(f"--ssh-option {option!r}: expected Name=value, as after ssh -o")
         self._options, self._command = tuple(options), command
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._running: set[subprocess.Popen[bytes]] = set()
         self._lock = threading.Lock()
         self._login_slots = threading.BoundedSemaphore(CONNECTING_MAX)
         self._is_closed = threading.Event()
@@ -144,16 +146,16 @@ class Ssh:
         Where an sshd refuses the connection because too many log in at once, the call is tried again. Every second try,
         and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
         """
+        attempt = partial(self._call_once, host, python, request, uploads, on_news, on_piece)
         if is_here:
-            return self._call_once(
-                host, sys.executable, request, uploads, on_news, on_piece, is_kept=False, is_here=True
-            )
+            return attempt([sys.executable, "-c", BOOTSTRAP])
+        remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
         for number, pause_s in enumerate(PAUSES_S):
             with contextlib.suppress(TurnedAwayError):
-                return self._call_once(host, python, request, uploads, on_news, on_piece, is_kept=number % 2 == 0)
+                return attempt([*self.words(host, is_kept=number % 2 == 0), remote])
             on_news("an sshd turned us away: trying again")
             self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
-        return self._call_once(host, python, request, uploads, on_news, on_piece, is_kept=False)
+        return attempt([*self.words(host, is_kept=False), remote])
 
     def _call_once(
         self,
@@ -163,40 +165,28 @@ class Ssh:
         uploads: Sequence[Upload],
         on_news: News,
         on_piece: Piece,
-        is_kept: bool,
-        is_here: bool = False,
+        command: Sequence[str],
     ) -> dict[str, Any]:
         source = self._program
         head = f"exit {SHELL_STATUS}\n{len(source)}\n".encode() + source + json.dumps(request).encode() + b"\n"
-        remote = [*self.words(host, is_kept), f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"]
-        command = [python, "-c", BOOTSTRAP] if is_here else remote
         with (
             self._login_slot() as login_slot,
-            self._started(command) as (process, error_output),
-            _Watchdog(process) as watchdog,
+            tempfile.TemporaryFile() as error_output,  # the ssh process of a kept connection would hold a pipe open
+            self._started(command, error_output) as (process, stdin, stdout),
         ):
-            assert process.stdin is not None and process.stdout is not None
             stays_open = request.get("follow", False)  # closing standard input tells the host's program to stop
-            with contextlib.suppress(BrokenPipeError):  # the exit status tells more about the cause
-                process.stdin.write(head)
-                process.stdin.flush()
-                if not uploads and not stays_open:
-                    process.stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
-            stdout, is_ready = process.stdout, False
-            printed: deque[str] = deque(maxlen=1)
-
-            def read(size: int) -> bytes:
-                watchdog.renew()
-                return stdout.read(size)
-
-            for message in _messages(stdout, watchdog, printed):
+            with contextlib.suppress(ConnectionError):  # the exit status tells more about the cause
+                stdin.sendall(head)
+            if not uploads and not stays_open:
+                stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
+            is_ready, printed = False, deque[str](maxlen=1)
+            for message in _messages(stdout, printed):
                 if "ready" in message:
                     is_ready = True
                     login_slot.close()
                     if uploads:
-                        with contextlib.suppress(BrokenPipeError):
-                            self._send(process.stdin, uploads, on_news, watchdog)
-                            process.stdin.close()
+                        with stdin, contextlib.suppress(ConnectionError):
+                            _send(stdin, uploads, on_news)
                 elif "answer" in message:
                     return message["answer"]
                 elif "error" in message:
@@ -204,22 +194,24 @@ class Ssh:
                 elif "news" in message:
                     on_news(message["news"])
                 elif "alive" not in message:
-                    on_piece(message, read)
-            status = process.wait()
+                    on_piece(message, stdout.read)
+            status = process.wait(ANSWER_TIMEOUT_S)
             error_output.seek(0)
             text = error_output.read().decode(errors="replace")
-            if status != 255 and not text.strip():  # a shell that refuses logins may say so on standard output
-                text = "".join(printed)
-            failure = self._failure(host, python, status, text, watchdog)
-            if is_ready and failure.code == "unreachable":
-                raise HostError("unreachable", "the connection was lost; run the same command again")
-            raise failure
+        if self._is_closed.is_set():
+            raise HostError("interrupted", "interrupted")
+        if status != 255 and not text.strip():  # a shell that refuses logins may say so on standard output
+            text = "".join(printed)
+        failure = failure_of(host, python, status, text, (*host.ssh_options, *self._options))
+        if is_ready and failure.code == "unreachable":
+            raise HostError("unreachable", "the connection was lost; run the same command again")
+        raise failure
 
     def close(self) -> None:
         """End every call in progress, and refuse new ones. Called from another thread."""
         with self._lock:
             self._is_closed.set()
-            for process in self._running.values():
+            for process in self._running:
                 process.kill()
 
     def hang_up(self, hosts: Sequence[Host]) -> None:
@@ -237,17 +229,23 @@ class Ssh:
         return slot
 
     @contextlib.contextmanager
-    def _started(self, command: Sequence[str]) -> Iterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
-        # Standard error goes to a file: the ssh process of a kept connection would hold a pipe open.
-        with tempfile.TemporaryFile() as error_output:
-            with self._lock:
+    def _started(
+        self, command: Sequence[str], error_output: IO[bytes]
+    ) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]]]:
+        """Yields the process, its standard input and its output. These are sockets, because pipes have no timeout."""
+        stdin, its_stdin = socket.socketpair()
+        stdout, its_stdout = socket.socketpair()
+        stdin.settimeout(ANSWER_TIMEOUT_S)
+        stdout.settimeout(ANSWER_TIMEOUT_S)
+        with stdin, stdout, stdout.makefile("rb") as output:
+            with self._lock, its_stdin, its_stdout:
                 if self._is_closed.is_set():
                     raise HostError("interrupted", "interrupted")
                 try:
                     process = subprocess.Popen(
                         command,
-                        stdin=subprocess.PIPE,
-                        stdout=subprocess.PIPE,
+                        stdin=its_stdin.fileno(),
+                        stdout=its_stdout.fileno(),
                         stderr=error_output,
                         env=os.environ | {"LC_ALL": "C", "SSH_ASKPASS_REQUIRE": "never"},
                         start_new_session=True,  # without a terminal ssh asks nothing, and Ctrl-C does not reach it
@@ -256,82 +254,40 @@ class Ssh:
                     raise GossipError(
                         f"cannot run {self._command} ({error.strerror}); install the OpenSSH client"
                     ) from error
-                self._running[process.pid] = process
+                self._running.add(process)
             try:
-                yield process, error_output
+                yield process, stdin, output
+            except (TimeoutError, subprocess.TimeoutExpired) as error:
+                process.kill()
+                raise HostError(
+                    "no answer",
+                    f"no answer in {ANSWER_TIMEOUT_S:.0f} s; either the host hangs, or your ssh agent is "
+                    "waiting for you: check both, then run the same command again",
+                ) from error
             finally:
-                for stream in (process.stdin, process.stdout):
-                    with contextlib.suppress(OSError):
-                        stream.close() if stream else None
+                for stream in (stdin, output, stdout):  # now, so that the process ends by itself
+                    stream.close()
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(2.0)
                 with self._lock:
-                    del self._running[process.pid]
-                if process.poll() is None:
-                    process.kill()
+                    self._running.remove(process)
+                process.kill()
                 process.wait()
 
-    @staticmethod
-    def _send(stream: IO[bytes], uploads: Sequence[Upload], on_news: News, watchdog: _Watchdog) -> None:
-        total, sent = sum(upload.path.stat().st_size for upload in uploads), 0
-        for upload in uploads:
-            with upload.path.open("rb") as file:
-                while data := file.read(COPY_BYTES):
-                    stream.write(data)
-                    watchdog.renew()
-                    sent += len(data)
-                    on_news(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
-        stream.flush()
 
-    def _failure(self, host: Host, python: str, status: int, text: str, watchdog: _Watchdog) -> HostError:
-        """The error of a call that ended without an answer."""
-        if self._is_closed.is_set():
-            return HostError("interrupted", "interrupted")
-        if watchdog.has_ended:
-            return HostError(
-                "no answer",
-                (
-                    f"no answer in {ANSWER_TIMEOUT_S:.0f} s; either the host hangs, or your ssh agent is "
-                    "waiting for you: check both, then run the same command again"
-                ),
-            )
-        return failure_of(host, python, status, text, (*host.ssh_options, *self._options))
+def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> None:
+    total, sent = sum(upload.path.stat().st_size for upload in uploads), 0
+    for upload in uploads:
+        with upload.path.open("rb") as file:
+            while data := file.read(COPY_BYTES):
+                stdin.sendall(data)
+                sent += len(data)
+                on_news(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
 
 
-class _Watchdog:
-    """Kills an ssh process after ANSWER_TIMEOUT_S without any data. `renew` is called whenever there is some."""
-
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
-        self._has_data = threading.Event()
-        self._is_over = False
-        self.has_ended = False
-        self._thread = threading.Thread(target=self._watch, daemon=True)
-
-    def __enter__(self) -> _Watchdog:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._is_over = True
-        self._has_data.set()
-
-    def renew(self) -> None:
-        self._has_data.set()
-
-    def _watch(self) -> None:
-        while self._has_data.wait(ANSWER_TIMEOUT_S):
-            if self._is_over:
-                return
-            self._has_data.clear()
-        self.has_ended = True
-        self._process.kill()
-
-
-def _messages(stream: IO[bytes], watchdog: _Watchdog, printed: deque[str]) -> Iterator[dict[str, Any]]:
+def _messages(stream: IO[bytes], printed: deque[str]) -> Iterator[dict[str, Any]]:
     """The messages of the host's program. Other output there, such as a login's greeting, goes to `printed`."""
     while line := stream.readline(1 << 20):
-        watchdog.renew()
         if line.startswith(MARK.encode()):
             with contextlib.suppress(ValueError):
                 yield json.loads(line[len(MARK) :])

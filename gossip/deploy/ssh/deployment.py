@@ -8,9 +8,7 @@ runs is asked from the hosts.
 from __future__ import annotations
 
 import contextlib
-import os
 import re
-import shutil
 import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -18,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from gossip import spec
+from gossip.data.chunks import MANIFEST
 from gossip.deploy.ssh.features import keep_features
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError, writing_to
@@ -78,6 +77,10 @@ class Deployment(msgspec.Struct, kw_only=True):
         """Whether all nodes are jobs: then they need no ticket to find each other, and one of them begins the swarm."""
         return all(host.queue for host in self.hosts)
 
+    def root_on(self, host: Host) -> str:
+        """The deployment's folder on a host."""
+        return f"~/.gossip/{self.name}/{host.label}"
+
     def nodes_on(self, host: Host) -> list[PlannedNode]:
         return [node for node in self.nodes if node.host == host.label]
 
@@ -127,7 +130,6 @@ class StateFolder:
         self.owner_key = self.path / "owner.key"
         self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
         self.kept = self.path / "kept"  # what rented machines held when they were given back; like a host's, by label
-        self._is_ours = False  # whether this very object takes the deployment down
 
     @classmethod
     def existing(cls, base: Path, name: str) -> StateFolder:
@@ -221,19 +223,18 @@ class StateFolder:
                 "and let the hosts join it"
             )
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        (self.path / "recipe.toml").write_text(spec.recipe_to_toml(experiment.recipe), encoding="utf-8")
-        self.spec.write_text(experiment.to_toml("recipe.toml"), encoding="utf-8")
+        for name, text in files_of(experiment).items():
+            (self.path / name).write_text(text, encoding="utf-8")
         keep_features(experiment, self.features)
-
-    def shards(self) -> int:
-        """The deployed experiment's number of shards. Raises SpecError."""
-        return spec.load(self.spec).data.shards
 
     def experiment_files(self) -> dict[str, str]:
         return {path.name: path.read_text(encoding="utf-8") for path in (self.spec, self.path / "recipe.toml")}
 
-    def remove(self) -> None:
-        shutil.rmtree(self.path, ignore_errors=True)
+    def data_dir(self, deployment: Deployment, host: Host) -> str:
+        """A host's data: the features that were sent; else the folder in its line of the hostfile, or --data-dir."""
+        if (self.features / MANIFEST).is_file():
+            return f"{deployment.root_on(host)}/features"
+        return host.data or deployment.options.data_dir
 
     @contextlib.contextmanager
     def alone(self, patience_s: float = 0.0) -> Iterator[None]:
@@ -259,7 +260,7 @@ class StateFolder:
         folder = self.path / "down"
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
-        lock, self._is_ours = _lock(folder), True
+        lock = _lock(folder)
         try:
             yield
         finally:
@@ -267,13 +268,17 @@ class StateFolder:
                 lock.release()
 
     def is_going_down(self) -> bool:
-        """Whether another process takes the deployment down."""
-        if self._is_ours:
-            return False
+        """Whether `down` is at work on the deployment."""
         try:
-            return is_locked(os.open(self.path / "down" / RunLock.NAME, os.O_RDONLY))
+            with (self.path / "down" / RunLock.NAME).open("rb") as file:
+                return is_locked(file.fileno())
         except OSError:
             return False
+
+
+def files_of(experiment: Experiment) -> dict[str, str]:
+    """The experiment as hosts and jobs get it: texts by their file names."""
+    return {"recipe.toml": spec.recipe_to_toml(experiment.recipe), "spec.toml": experiment.to_toml("recipe.toml")}
 
 
 def _lock(folder: Path) -> RunLock | None:

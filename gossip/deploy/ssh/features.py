@@ -7,13 +7,11 @@ last bits, and the recipe pins a checksum. The photos' names and previews stay h
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 from gossip.data.chunks import MANIFEST, chunk_files, parse_manifest
 from gossip.data.store import find_here
-from gossip.deploy.ssh.connection import News, Upload
-from gossip.deploy.ssh.hostfile import Host
+from gossip.deploy.ssh.connection import Upload
 from gossip.spec import Experiment
 
 
@@ -38,19 +36,9 @@ def keep_features(experiment: Experiment, kept: Path) -> None:
         (kept / f".{MANIFEST}").rename(kept / MANIFEST)
 
 
-def send_features(kept: Path, there: list[str], call: Callable[..., object], news: News) -> None:
-    """Send the kept features, if there are any, to a host that lacks them. Raises HostError.
-
-    there: the checksum of the host's manifest, if it has one. call: `Calls.call` for that host.
-    """
-    if not (kept / MANIFEST).is_file() or (manifest := Upload.of(kept / MANIFEST)).sha256 in there:
-        return
-    uploads = [*map(Upload.of, sorted((kept / "chunks").iterdir())), manifest]  # the manifest says that all have come
-    files = [[each.path.relative_to(kept).as_posix(), *each.header()[1:]] for each in uploads]
-    news(f"sending {sum(each.path.stat().st_size for each in uploads) / 1e6:,.1f} MB of features")
-    call("features", uploads, files=files)
-
-
-def data_dir_of(host: Host, deployment: str, kept: Path) -> str:
-    """The folder on a host with the features that were sent; without any, that of its line in the hostfile."""
-    return f"~/.gossip/{deployment}/{host.label}/features" if (kept / MANIFEST).is_file() else host.data
+def features_to_send(kept: Path, there: list[str]) -> list[Upload]:
+    """The kept features, if there are any and a host lacks them. there: the checksum of its manifest, if it has one."""
+    if not (kept / MANIFEST).is_file() or (manifest := Upload.of(kept / MANIFEST, kept.parent)).sha256 in there:
+        return []
+    chunks = [Upload.of(path, kept.parent) for path in sorted((kept / "chunks").iterdir())]
+    return [*chunks, manifest]  # the manifest says that all have come

@@ -11,17 +11,19 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from gossip.deploy.ssh.hostfile import Host
 from gossip.ui.console import printable
 
 MARKS = {"ok": Text("ok", style="green"), "failed": Text("failed", style="bold red"), "waiting": Text("-", style="dim")}
 
 
 class HostTable:
-    """The progress of all hosts. Every method may be called from any thread."""
+    """The progress of some hosts, by their labels; that of others is ignored. Any thread may call it."""
 
-    def __init__(self, console: Console, hosts: Sequence[str]) -> None:
+    def __init__(self, console: Console, hosts: Sequence[Host]) -> None:
         self._console = console
-        self._rows = dict.fromkeys(hosts, ("waiting", ""))
+        self._names = {host.label: host.target for host in hosts}
+        self._rows = dict.fromkeys(self._names, ("waiting", ""))
         self._said: dict[str, str] = {}  # the last plain line printed for each host
         self._spinner = Spinner("line", style="cyan")
         self._lock = threading.Lock()
@@ -36,13 +38,8 @@ class HostTable:
         if self._live is not None:
             self._live.stop()
 
-    def connecting(self, host: str) -> None:
-        """The host is being connected. Shown on a terminal only: plain lines report just the result."""
-        with self._lock:
-            self._rows[host] = ("at work", "connecting")
-
     def news(self, host: str, text: str) -> None:
-        """Show what the host is doing now."""
+        """Show what the host is doing now. "" stands for "connecting", which only a terminal shows."""
         self._set(host, "at work", text)
 
     def done(self, host: str, text: str) -> None:
@@ -52,13 +49,15 @@ class HostTable:
         self._set(host, "failed", text)
 
     def _set(self, host: str, state: str, text: str) -> None:
+        if host not in self._rows:
+            return
         with self._lock:
-            self._rows[host] = (state, printable(text))
+            self._rows[host] = (state, printable(text) or "connecting")
             # The part after the comma counts megabytes. A plain line leaves it out, so that it is printed only once.
             line = text.partition(", ")[0] if state == "at work" else f"{state}: {text}"
             if self._live is None and line not in (self._said.get(host), ""):
                 self._said[host] = line
-                self._console.print(f"{host}  {printable(line)}", markup=False, highlight=False, soft_wrap=True)
+                self._console.out(f"{self._names[host]}  {printable(line)}", highlight=False)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         table = Table.grid(padding=(0, 2))
@@ -68,5 +67,5 @@ class HostTable:
         with self._lock:
             for host, (state, text) in self._rows.items():
                 mark = self._spinner if state == "at work" else MARKS[state]
-                table.add_row(Text(host), mark, Text(text, style="red" if state == "failed" else ""))
+                table.add_row(Text(self._names[host]), mark, Text(text, style="red" if state == "failed" else ""))
         yield table

@@ -23,17 +23,7 @@ from typing import Any
 import msgspec
 
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.ssh.rental import (
-    FLAGS,
-    QUEUES,
-    Queue,
-    Rental,
-    own_words,
-    read_queue,
-    read_rental,
-    split,
-    take_count,
-)
+from gossip.deploy.ssh.rental import FLAGS, OWN_WORDS, QUEUES, Queue, Rental, read_queue, read_rental, split, whole
 from gossip.errors import SpecError
 from gossip.spec.addresses import is_address
 from gossip.util.text import TEXT_BYTES_MAX, decode
@@ -64,7 +54,7 @@ _RENTED = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IG
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
 _PLAIN = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
 _BETWEEN = re.compile(
-    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *own_words()])})\s*=)", re.IGNORECASE
+    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *OWN_WORDS])})\s*=)", re.IGNORECASE
 )  # other commas may be part of a path
 
 
@@ -95,13 +85,9 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         system = f"{self.queue.system}_" if self.queue else ""
         return re.sub(r"[^A-Za-z0-9._@+-]", "_", system + self.target + port)
 
-    @property
-    def told(self) -> dict[str, Any]:
-        """What every request to this host says of it."""
-        return {"queue": msgspec.to_builtins(self.queue)} if self.queue else {}
-
-    def listen_endpoint(self, slot: int) -> str:
-        return f"tcp://0.0.0.0:{self.listen + slot}"
+    def place_of(self, slot: int, shard: int) -> dict[str, Any]:
+        """Where the node in this slot listens, and what it trains on: a `JobPlace` as plain data."""
+        return {"port": self.listen + slot, "shard": shard, "advertise": self.advertised_address(slot)}
 
     def advertised_address(self, slot: int) -> str:
         """HOST:PORT of the node in this slot; "" where none was given."""
@@ -171,7 +157,7 @@ def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list
         return [parse_host(words, where)]
     kind, place = match[1].lower(), match[2]
     own, usual = split(kind, others, where)
-    count = take_count(own, where)
+    count = whole("count", own.pop("count", "1"), HOSTS_MAX, where)
     if kind in QUEUES:
         host = parse_host([place, f"slots={min(count, SLOTS_MAX)}", *usual], where)
         return [msgspec.structs.replace(host, slots=count, queue=read_queue(kind, own, where))]
@@ -190,7 +176,7 @@ def parse_host(words: list[str], where: str) -> Host:
         key, equals, value = word.partition("=")
         key = key.lower()
         if not equals or key not in _KEYS:
-            whose = f" goes with {PLACES} only" if key in (*own_words(), *FLAGS) else ""
+            whose = f" goes with {PLACES} only" if key in (*OWN_WORDS, *FLAGS) else ""
             raise SpecError(f"{where}: {word!r}{whose}: expected {EXPECTED}")
         if key in fields:
             raise SpecError(f"{where}: {key} is given twice; keep one")
@@ -221,7 +207,7 @@ def _target(word: str, where: str) -> dict[str, Any]:
         raise SpecError(f"{where}: {word!r} is no host: {name} is no IPv6 address; expected {EXPECTED}")
     fields: dict[str, Any] = {"target": f"{match['user']}@{name}" if match["user"] else name}
     if match["port"]:
-        fields["port"] = _number("port", match["port"], 65_535, where)
+        fields["port"] = whole("port", match["port"], 65_535, where)
     return fields
 
 
@@ -235,9 +221,9 @@ def _is_ipv6(text: str) -> bool:
 def _value(key: str, value: str, where: str) -> Any:
     match key:
         case "slots":
-            return _number(key, value, SLOTS_MAX, where)
+            return whole(key, value, SLOTS_MAX, where)
         case "port" | "listen":
-            return _number(key, value, 65_535, where)
+            return whole(key, value, 65_535, where)
         case "advertise":
             address = f"[{value}]" if _is_ipv6(value) else value.removesuffix(".")
             if not (is_address(address) or is_address(f"{address}:1")):
@@ -252,9 +238,3 @@ def _value(key: str, value: str, where: str) -> Any:
         case "python" if not _PYTHON.fullmatch(value):
             raise SpecError(f"{where}: python={value}: expected a command's name or path, like ~/env/bin/python")
     return value
-
-
-def _number(key: str, text: str, most: int, where: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,6}", text, re.ASCII) or not 1 <= int(text) <= most:
-        raise SpecError(f"{where}: {key}={text}: expected a whole number from 1 to {most}")
-    return int(text)

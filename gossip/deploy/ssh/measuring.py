@@ -14,17 +14,14 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
+from itertools import permutations
 from typing import Any
 
 import msgspec
 
 from gossip.deploy.planning.measured import HostFigures, LinkFigures, Measured, MeasuredSwarm
 from gossip.deploy.ssh.calls import Calls, Outcome
-from gossip.deploy.ssh.connection import HostError, News
-from gossip.deploy.ssh.deployment import StateFolder
-from gossip.deploy.ssh.features import data_dir_of
-from gossip.deploy.ssh.host_table import HostTable
+from gossip.deploy.ssh.connection import HostError
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.spec.addresses import is_address
@@ -33,6 +30,7 @@ STEPS_S = 4.0  # for timing steps
 FLOW_S = 3.0  # at most, for the bytes from one host to another
 ROUNDS_MAX = 11  # of pairs that send: every pair among 12 hosts; among more, each host with 11 others
 ROUND_TRIP_S = 0.04  # where no other host can be dialled, as gossip plan assumes
+NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
 
 
 class _HungUpError(Exception):
@@ -70,13 +68,13 @@ def traffic(hosts: int, megabytes: float) -> str:
 class Measuring:
     """`gossip deploy measure`."""
 
-    def __init__(self, state: StateFolder, calls: Calls) -> None:
-        self._state, self._calls, self.deployment = state, calls, calls.deployment
-
-    @property
-    def hosts(self) -> list[Host]:
-        """Those that can be measured. A queue's nodes are jobs, on machines that it chooses anew each time."""
-        return [host for host in self.deployment.hosts if host.queue is None]
+    def __init__(self, calls: Calls) -> None:
+        self._calls, self.deployment = calls, calls.deployment
+        # Those that can be measured. A queue's nodes are jobs, on machines that it chooses anew each time.
+        self.hosts = [host for host in self.deployment.hosts if host.queue is None]
+        # Both by the labels of (sender, receiver):
+        self._links: dict[tuple[str, str], LinkFigures] = {}
+        self._reached_at: dict[tuple[str, str], str] = {}  # where the sender can dial the receiver's listener
 
     def measure(self, flow_bytes: int) -> MeasuredSwarm:
         """Measure all hosts. flow_bytes: what a host may send to another; 0 leaves bandwidth out.
@@ -87,17 +85,19 @@ class Measuring:
         if not hosts:
             raise GossipError("nothing to measure: all nodes are jobs, on machines that a queue chooses")
         request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": FLOW_S}
-        with self._calls.board() as board, self._listening(hosts, board, request) as opened:
-            dialled = self._dial_all(opened, board, request["token"])
-            links = {(link.sender, link.receiver): link for link in self._links(opened, dialled)}
-            timed = self._time_steps([host for host in hosts if host.label in opened.answers], links, board)
-            if flow_bytes:
-                self._measure_links(opened, dialled, links, board, request)
+        with self._calls.showing(self.deployment.hosts) as table, self._listening(hosts, request) as opened:
+            listening = [host for host in hosts if host.label in opened.answers]
+            self._dial_all(listening, opened, request["token"])
+            timed = self._calls.on_hosts(listening, self._time_steps)
+            tournament = rounds(len(listening)) if flow_bytes else []
+            for number, pairs in enumerate(tournament, 1):
+                labels = [(listening[one].label, listening[other].label) for one, other in pairs]
+                self._send_in_pairs(labels, request, f"sending to others, {number} of {len(tournament)}")
             failures = opened.failures | timed.failures
             figures = [_figures(host, timed.answers.get(host.label), failures.get(host.label)) for host in hosts]
             for host, found in zip(hosts, figures, strict=True):
                 if not found.error:
-                    board.done(host.target, f"{found.steps_per_s:,.0f} steps/s")
+                    table.done(host.label, f"{found.steps_per_s:,.0f} steps/s")
         if not timed.answers:
             raise GossipError("no host could be measured, see above; put one right and run the same again")
         plan = next(iter(timed.answers.values()))["plans"][0]
@@ -107,13 +107,13 @@ class Measuring:
             parameters=plan["parameters"],
             batch=plan["time"]["batch"],
             hosts=figures,
-            links=list(links.values()),
+            links=list(self._links.values()),
         )
 
     # -- The listeners -------------------------------------------------------------------------------
 
     @contextmanager
-    def _listening(self, hosts: Sequence[Host], board: HostTable, request: dict[str, Any]) -> Iterator[Outcome]:
+    def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
         """Every host listens while the context lasts. Yields where, or why not."""
         places = {host.label: Future[dict[str, Any]]() for host in hosts}
         is_over = threading.Event()
@@ -129,7 +129,7 @@ class Measuring:
 
             own: dict[str, Any] = {"listen": host.listen, "slots": host.slots, "follow": True}
             try:
-                self._calls.call(host, lambda text: None, "measure listen", on_piece=on_piece, **request, **own)
+                self._calls.call(host, "measure listen", request | own, on_piece=on_piece)
             except Exception as error:
                 if not place.done():
                     place.set_exception(error)
@@ -138,7 +138,7 @@ class Measuring:
             for host in hosts:
                 pool.submit(listen, host)
             try:
-                yield self._calls.on_hosts(hosts, board, lambda host, news: places[host.label].result())
+                yield self._calls.on_hosts(hosts, lambda host: places[host.label].result())
             finally:
                 is_over.set()
 
@@ -158,79 +158,51 @@ class Measuring:
 
     # -- What is measured ----------------------------------------------------------------------------
 
-    def _dial_all(self, opened: Outcome, board: HostTable, token: str) -> Outcome:
-        """Every host dials every other one."""
-        hosts = [self.deployment.host(label) for label in opened.answers]
+    def _dial_all(self, hosts: Sequence[Host], opened: Outcome, token: str) -> None:
+        """Let every host dial every other one, and note the round trips."""
         peers = [self._addresses(host, opened.answers[host.label]) for host in hosts]
 
-        def work(host: Host, news: News) -> dict[str, Any]:
-            news("dialling the others")
+        def dial(host: Host) -> dict[str, Any]:
+            self._calls.table.news(host.label, "dialling the others")
             others = [peer for peer in peers if peer["host"] != host.label]
-            return self._calls.call(host, news, "measure round trips", token=token, peers=others)["peers"]
+            return self._calls.call(host, "measure round trips", {"token": token, "peers": others})["peers"]
 
-        return self._calls.on_hosts(hosts, board, work)
-
-    def _links(self, opened: Outcome, dialled: Outcome) -> Iterator[LinkFigures]:
-        names = {label: name_of(self.deployment.host(label)) for label in opened.answers}
-        for label, name in names.items():
-            for other, other_name in names.items():
-                if label != other:
-                    found = dialled.answers.get(label, {}).get(other, {"round_trip_s": None, "error": "not measured"})
-                    yield LinkFigures(
-                        sender=name, receiver=other_name, round_trip_s=found["round_trip_s"], error=found["error"]
-                    )
-
-    def _time_steps(
-        self, hosts: Sequence[Host], links: dict[tuple[str, str], LinkFigures], board: HostTable
-    ) -> Outcome:
-        def work(host: Host, news: News) -> dict[str, Any]:
-            known = [link.round_trip_s for (sender, _), link in links.items() if sender == name_of(host)]
-            return self._calls.call(
-                host,
-                news,
-                "measure steps",
-                slots=host.slots,
-                nodes=len(self.deployment.nodes),
-                seconds=STEPS_S,
-                round_trip_s=statistics.median([one for one in known if one is not None] or [ROUND_TRIP_S]),
-                files=self._state.experiment_files(),
-                data_dir=data_dir_of(host, self.deployment.name, self._state.features)
-                or self.deployment.options.data_dir,
+        answers = self._calls.on_hosts(hosts, dial).answers
+        for one, other in permutations(hosts, 2):
+            found = answers.get(one.label, {}).get(other.label, NOT_MEASURED)
+            self._reached_at[one.label, other.label] = found["address"]
+            self._links[one.label, other.label] = LinkFigures(
+                sender=name_of(one), receiver=name_of(other), round_trip_s=found["round_trip_s"], error=found["error"]
             )
 
-        return self._calls.on_hosts(hosts, board, work)
+    def _time_steps(self, host: Host) -> dict[str, Any]:
+        known = [link.round_trip_s for (sender, _), link in self._links.items() if sender == host.label]
+        request = {
+            "slots": host.slots,
+            "nodes": len(self.deployment.nodes),
+            "seconds": STEPS_S,
+            "round_trip_s": statistics.median([one for one in known if one is not None] or [ROUND_TRIP_S]),
+            "files": self._calls.state.experiment_files(),
+            "data_dir": self._calls.state.data_dir(self.deployment, host),
+        }
+        return self._calls.call(host, "measure steps", request)
 
-    def _measure_links(
-        self,
-        opened: Outcome,
-        dialled: Outcome,
-        links: dict[tuple[str, str], LinkFigures],
-        board: HostTable,
-        request: dict[str, Any],
-    ) -> None:
-        """Let pairs of hosts send to each other, one round after the other, and note the rates in `links`."""
-        hosts = [self.deployment.host(label) for label in opened.answers]
-        tournament = rounds(len(hosts))
-        for number, pairs in enumerate(tournament, 1):
-            listener_of: dict[str, Host] = {}  # by the dialling host's label
-            for one, other in ((hosts[one], hosts[other]) for one, other in pairs):
-                for dialler, listener in ((one, other), (other, one)):  # whoever can dial does
-                    if dialled.answers.get(dialler.label, {}).get(listener.label, {}).get("address"):
-                        listener_of[dialler.label] = listener
-                        board.news(dialler.target, f"sending to others, {number} of {len(tournament)}")
-                        break
-            addresses = {label: dialled.answers[label][host.label]["address"] for label, host in listener_of.items()}
-            diallers = [self.deployment.host(label) for label in listener_of]
-            sent = self._calls.on_hosts(diallers, None, partial(self._send, addresses, request))
-            lost = {label: {"error": str(error)} for label, error in sent.failures.items()}
-            for label, found in (sent.answers | lost).items():
-                here, there = name_of(self.deployment.host(label)), name_of(listener_of[label])
-                for way, rate in (((here, there), "sent_per_s"), ((there, here), "received_per_s")):
-                    error = links[way].error or found["error"]
-                    links[way] = msgspec.structs.replace(links[way], bytes_per_s=found.get(rate), error=error)
+    def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], news: str) -> None:
+        """Let the hosts of each pair send to each other, and note the rates. Whichever of the two can dial does."""
+        ways = [(one, other) if self._reached_at[one, other] else (other, one) for one, other in pairs]
+        listener_of = dict(way for way in ways if self._reached_at[way])
 
-    def _send(self, addresses: dict[str, str], request: dict[str, Any], host: Host, news: News) -> dict[str, Any]:
-        return self._calls.call(host, news, "measure link", address=addresses[host.label], **request)
+        def send(host: Host) -> dict[str, Any]:
+            self._calls.table.news(host.label, news)
+            address = self._reached_at[host.label, listener_of[host.label]]
+            return self._calls.call(host, "measure link", request | {"address": address})
+
+        sent = self._calls.on_hosts([self.deployment.host(label) for label in listener_of], send, is_shown=False)
+        for here, there in listener_of.items():
+            found = sent.answers.get(here) or {"error": str(sent.failures[here])}
+            for way, rate in (((here, there), "sent_per_s"), ((there, here), "received_per_s")):
+                error = self._links[way].error or found["error"]
+                self._links[way] = msgspec.structs.replace(self._links[way], bytes_per_s=found.get(rate), error=error)
 
 
 def name_of(host: Host) -> str:

@@ -11,13 +11,13 @@ from gossip.deploy.clouds import CLOUDS
 from gossip.errors import SpecError
 
 HOURS_MAX = 720.0
-COUNT_MAX = 256
 # What a queue's line may say besides count, hours and the words of any host. cpus and ppn are the same.
 QUEUES = {
     "slurm": ("partition", "cpus", "mem", "account", "qos", "constraint"),
     "pbs": ("queue", "ppn", "cpus", "mem", "account"),
 }
 CLOUD_WORDS = ("type", "hours", "image")
+OWN_WORDS = {"count", *CLOUD_WORDS}.union(*QUEUES.values())  # every NAME of NAME=VALUE that only such lines have
 FLAGS = ("spot", "closed")
 # The words of any host that such a line may have, too.
 USUAL_OF_CLOUDS = ("slots", "python", "price")
@@ -47,11 +47,6 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, str] = {}  # partition, account ..., by their names in the hostfile
 
 
-def own_words() -> tuple[str, ...]:
-    """Every NAME of NAME=VALUE that only such lines have."""
-    return tuple(dict.fromkeys(["count", *CLOUD_WORDS, *(word for words in QUEUES.values() for word in words)]))
-
-
 def words_for(kind: str) -> list[str]:
     """What a line with this cloud or batch system may say: NAME= or a flag."""
     if kind in QUEUES:
@@ -73,18 +68,13 @@ def split(kind: str, words: Sequence[str], where: str) -> tuple[dict[str, str], 
             is_place = kind in CLOUDS and not equals
             advice = f"; a {CLOUDS[kind].place} is one word, like {CLOUDS[kind].example}" if is_place else ""
             raise SpecError(f"{where}: {word!r}: a line with {kind}: takes {' '.join(words_for(kind))}{advice}")
-        if name not in own_words() and name not in FLAGS:
+        if name not in OWN_WORDS and name not in FLAGS:
             others.append(word)
         elif name in own:
             raise SpecError(f"{where}: {name} is given twice; keep one")
         else:
             own[name] = value.strip("\"'") if equals else "yes"
     return own, others
-
-
-def take_count(own: dict[str, str], where: str) -> int:
-    """Remove count from the words, and return it. Raises SpecError."""
-    return int(_number("count", own.pop("count", "1"), COUNT_MAX, where, whole=True))
 
 
 def read_rental(cloud: str, place: str, own: Mapping[str, str], where: str) -> Rental:
@@ -101,7 +91,7 @@ def read_rental(cloud: str, place: str, own: Mapping[str, str], where: str) -> R
         cloud=cloud,
         place=place.lower(),
         type=_word("type", own["type"], where),
-        hours=_number("hours", own["hours"], CLOUDS[cloud].hours_max, where),
+        hours=_hours(own["hours"], CLOUDS[cloud].hours_max, where),
         spot="spot" in own,
         closed="closed" in own,
         image=_word("image", own["image"], where) if own.get("image") else "",
@@ -114,8 +104,8 @@ def read_queue(system: str, own: Mapping[str, str], where: str) -> Queue:
         raise SpecError(f"{where}: cpus= and ppn= say the same; keep one")
     options = {name: _word(name, value, where) for name, value in own.items() if name not in ("hours", "cpus", "ppn")}
     cpus = own.get("cpus") or own.get("ppn") or "1"
-    hours = _number("hours", own["hours"], HOURS_MAX, where) if "hours" in own else 0.0
-    return Queue(system=system, cpus=int(_number("cpus", cpus, 1_024, where, whole=True)), hours=hours, options=options)
+    hours = _hours(own["hours"], HOURS_MAX, where) if "hours" in own else 0.0
+    return Queue(system=system, cpus=whole("cpus", cpus, 1_024, where), hours=hours, options=options)
 
 
 def _word(name: str, value: str, where: str) -> str:
@@ -124,9 +114,14 @@ def _word(name: str, value: str, where: str) -> str:
     return value
 
 
-def _number(name: str, text: str, most: float, where: str, whole: bool = False) -> float:
-    pattern = r"[0-9]{1,6}" if whole else r"[0-9]{1,6}([.][0-9]{1,6})?"
-    if not re.fullmatch(pattern, text, re.ASCII) or not 0 < float(text) <= most:
-        kind = "a whole number from 1 to" if whole else "a number above 0, at most"
-        raise SpecError(f"{where}: {name}={text}: expected {kind} {most:g}")
+def _hours(text: str, most: float, where: str) -> float:
+    if not re.fullmatch(r"[0-9]{1,6}([.][0-9]{1,6})?", text) or not 0 < float(text) <= most:
+        raise SpecError(f"{where}: hours={text}: expected a number above 0, at most {most:g}")
     return float(text)
+
+
+def whole(name: str, text: str, most: int, where: str) -> int:
+    """The value of NAME=TEXT as a whole number. Raises SpecError."""
+    if not re.fullmatch(r"[0-9]{1,6}", text) or not 1 <= int(text) <= most:
+        raise SpecError(f"{where}: {name}={text}: expected a whole number from 1 to {most}")
+    return int(text)

@@ -1,4 +1,4 @@
-"""The report of `gossip deploy status`, as a table or as JSON, and the error that lists hosts that failed."""
+"""The report of `gossip deploy status`, as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from rich.console import Console, Group
 
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.operations import Operations, Outcome
-from gossip.errors import GossipError
 from gossip.observe import Event
 from gossip.ui.console import COLOURS, Text, counted, printable, rate, table_that_fits
 
@@ -16,23 +15,6 @@ COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "sample
 FIRST_TO_GO = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # columns left out first on a narrow terminal
 WRONG = ("died", "failed")  # states of nodes that should still run; `up` starts them again
 UNSAID = "no error message: killed, or its machine went down; up restarts it"
-
-
-def refuse_failures(
-    operations: Operations, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False
-) -> None:
-    """Raises GossipError that names the hosts that failed; returns where none did.
-
-    done: completes "could not be ...". with_reasons: include each host's error, where it was not printed before.
-    """
-    if not outcome.failures:
-        return
-    failed = [(operations.deployment.host(label).target, error) for label, error in outcome.failures.items()]
-    words = (
-        "".join(f"\n  {name}: {e}" for name, e in failed) if with_reasons else ": " + ", ".join(n for n, _ in failed)
-    )
-    hosts = counted(len(operations.deployment.hosts), "host")
-    raise GossipError(f"{len(failed)} of {hosts} could not be {done}{words}{advice}")
 
 
 def status_table(operations: Operations, outcome: Outcome, console: Console) -> Group:

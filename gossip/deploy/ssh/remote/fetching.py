@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import sys
+from collections import deque
 from pathlib import Path
 from typing import IO
 
-from gossip.deploy.ssh.remote.files import hash_of, size_of
+from gossip.deploy.ssh.remote.files import blocks, hash_of, size_of
 from gossip.deploy.ssh.remote.folders import CHECKPOINT, Home
-from gossip.deploy.ssh.remote.replies import Heartbeat, say
+from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
 from gossip.process.errors import MachineError
 
 # Files of a run folder that are sent. Its keys, swarm.json, and node.log, which holds tickets, never leave the host.
@@ -35,15 +35,12 @@ def logs(home: Home, request: dict) -> dict:
     position = {}
     for node in nodes:
         data = node.log.read_bytes() if node.log.exists() else b""
-        for line in data.decode(errors="replace").splitlines()[-request["lines"] :]:
+        for line in deque(data.decode(errors="replace").splitlines(), maxlen=request["lines"]):
             say(node=node.name, line=line)
         position[node.name] = data.rfind(b"\n") + 1
     beat = Heartbeat()
-    while request["follow"]:
+    while request["follow"] and not has_hung_up():
         beat()
-        readable, _, _ = select.select([sys.stdin], [], [], 0.5)
-        if readable and not os.read(sys.stdin.fileno(), 4096):
-            break
         for node in nodes:
             log = node.log
             if size_of(log) < position[node.name]:
@@ -91,11 +88,7 @@ def _send_file(file: IO[bytes], relative: str, have: list) -> None:
         return
     say(file=relative, offset=offset, bytes=size - offset, sha256=hash_of(file, size))
     file.seek(offset)
-    left = size - offset
-    while left:
-        data = file.read(min(left, 1 << 18))
-        if not data:
-            raise MachineError("changed", f"{file.name} became shorter while it was read; run the command again")
-        sys.stdout.buffer.write(data)
-        left -= len(data)
+    sys.stdout.buffer.writelines(blocks(file.read, size - offset))
     sys.stdout.buffer.flush()
+    if file.tell() < size:
+        raise MachineError("changed", f"{file.name} became shorter while it was read; run the command again")

@@ -5,17 +5,26 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
+
+COPY_BYTES = 1 << 18
+
+
+def blocks(read: Callable[[int], bytes], size: int) -> Iterator[bytes]:
+    """The next `size` bytes of a stream, block by block; fewer where it ends before."""
+    while size and (data := read(min(size, COPY_BYTES))):
+        yield data
+        size -= len(data)
 
 
 def hash_of(file: IO[bytes], size: int) -> str:
     """SHA-256 of the first `size` bytes."""
     digest = hashlib.sha256()
     file.seek(0)
-    while size and (data := file.read(min(size, 1 << 18))):
+    for data in blocks(file.read, size):
         digest.update(data)
-        size -= len(data)
     return digest.hexdigest()
 
 
@@ -49,8 +58,6 @@ def modified_at(path: Path) -> int:
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
-def first_existing(path: Path) -> Path:
-    """The path, or the nearest folder above it that exists."""
-    while not path.exists():
-        path = path.parent
-    return path
+def in_home(path: str) -> str:
+    """An absolute path for one that may be relative to the home folder; "" for ""."""
+    return path and str(Path.home() / Path(path).expanduser())

@@ -17,7 +17,6 @@ import ipaddress
 import json
 import os
 import socket
-import struct
 import sys
 import threading
 from functools import partial
@@ -124,7 +123,8 @@ class Forwarder:
             writer.write(_answer(NOT_SUPPORTED))
             return None
         host = ipaddress.ip_address(await reader.readexactly(4 if kind == 1 else 16))
-        (port,) = struct.unpack("!H", await reader.readexactly(2))
+        host = getattr(host, "ipv4_mapped", None) or host  # ::ffff:127.0.0.1 is this machine, too
+        port = int.from_bytes(await reader.readexactly(2))
         if host.is_loopback or host.is_unspecified or host.is_link_local:
             writer.write(_answer(DENIED))  # what listens on this machine alone is not meant for others
             return None
@@ -178,48 +178,38 @@ class ProxyClient:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
-    def lead(self, number: str) -> str:
-        """The address on this machine, IP:PORT, that leads to `number`, an IP:PORT elsewhere. Raises OSError."""
-        return asyncio.run_coroutine_threadsafe(self._open(number), self._loop).result(OPENS_WITHIN_S)
+    def lead(self, address: str) -> str:
+        """The address on this machine, IP:PORT, that leads to `address`, an IP:PORT elsewhere. Raises OSError."""
+        return asyncio.run_coroutine_threadsafe(self._open(address), self._loop).result(OPENS_WITHIN_S)
 
-    async def _open(self, number: str) -> str:
-        if number not in self._ports:
+    async def _open(self, address: str) -> str:
+        if address not in self._ports:
             if len(self._ports) >= PORTS_MAX:
                 self._ports.pop(next(iter(self._ports))).close()
-            self._ports[number] = await asyncio.start_server(partial(self._pass_on, number), "127.0.0.1", 0)
-        return f"127.0.0.1:{self._ports[number].sockets[0].getsockname()[1]}"
+            self._ports[address] = await asyncio.start_server(partial(self._pass_on, address), "127.0.0.1", 0)
+        return f"127.0.0.1:{self._ports[address].sockets[0].getsockname()[1]}"
 
-    async def _pass_on(self, number: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there: asyncio.StreamWriter | None = None
-        host, _, port = number.rpartition(":")
-        try:
+    async def _pass_on(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # After an error the node sees that its connection has ended, and tries again later.
+        with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as streams:
+            streams.callback(writer.close)
             async with asyncio.timeout(LEADS_WITHIN_S):
                 answers, there = await asyncio.open_connection(*self._proxy)
-                address = ipaddress.ip_address(host.strip("[]"))
-                is_open = await _has_opened(answers, there, self._password, address, int(port))
+                streams.callback(there.close)
+                is_open = await _has_opened(answers, there, self._password, address)
             if is_open:
                 await asyncio.gather(copy_stream(reader, there), copy_stream(answers, writer), return_exceptions=True)
-        except (OSError, EOFError, TimeoutError):
-            pass  # the node sees that its connection has ended, and tries again later
-        finally:
-            for stream in (writer, there):
-                with contextlib.suppress(OSError):
-                    stream.close() if stream else None
 
 
-async def _has_opened(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    password: str,
-    host: ipaddress.IPv4Address | ipaddress.IPv6Address,
-    port: int,
-) -> bool:
-    """Ask a proxy for a connection. Returns whether it is there. Raises OSError, EOFError."""
+async def _has_opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str, address: str) -> bool:
+    """Ask a proxy for a connection to IP:PORT. Returns whether it is there. Raises OSError, EOFError."""
+    ip, _, port = address.rpartition(":")
+    host = ipaddress.ip_address(ip.strip("[]"))
     writer.write(b"\x05\x01\x02")
     if await reader.readexactly(2) != b"\x05\x02":
         return False
     writer.write(b"\x01\x06gossip" + bytes([len(password)]) + password.encode())
     if await reader.readexactly(2) != b"\x01\x00":
         return False
-    writer.write(b"\x05\x01\x00" + (b"\x01" if host.version == 4 else b"\x04") + host.packed + struct.pack("!H", port))
+    writer.write(b"\x05\x01\x00" + (b"\x01" if host.version == 4 else b"\x04") + host.packed + int(port).to_bytes(2))
     return (await reader.readexactly(len(_answer(OK))))[1] == OK

@@ -8,12 +8,13 @@ import os
 import re
 import shlex
 import shutil
+import site
 import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import file_hash, first_existing, read_json, write
+from gossip.deploy.ssh.remote.files import file_hash, read_json, write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.receiving import receive
 from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, say
@@ -24,7 +25,7 @@ ROOM_BYTES = {False: 450_000_000, True: 30_000_000}
 
 
 def probe(home: Home, request: dict) -> dict:
-    """Report what is installed, free space and nodes. Raises MachineError if this Python cannot make environments."""
+    """Report what is installed, and the nodes. Raises MachineError if this Python cannot make environments."""
     for module in ("venv", "ensurepip"):
         if importlib.util.find_spec(module) is None:
             short = ".".join(map(str, sys.version_info[:2]))
@@ -37,7 +38,6 @@ def probe(home: Home, request: dict) -> dict:
         "stamp": read_json(home.stamp),
         "wheels": {path.name: file_hash(path) for path in sorted(home.wheels.glob("*.whl"))},
         "features": [file_hash(path) for path in home.features.glob("manifest.json")],
-        "free_bytes": shutil.disk_usage(first_existing(home.path)).free,
         "nodes": [node.status() for node in home.all_nodes()],
     }
 
@@ -51,7 +51,7 @@ def install(home: Home, request: dict) -> dict:
                 old.unlink()
         if read_json(home.stamp) == request["stamp"]:
             return {}  # an earlier command, whose connection was lost, has done it meanwhile
-        sees_all = request["system_site_packages"]
+        sees_all = request["stamp"]["system_site_packages"]
         home.stamp.unlink(missing_ok=True)
         needed = ROOM_BYTES[sees_all] * (not home.python.exists())
         free = shutil.disk_usage(home.path).free
@@ -65,7 +65,7 @@ def install(home: Home, request: dict) -> dict:
         if not made_for.exists() or made_for.read_text() != wanted:
             _make_environment(home, sees_all)
             made_for.write_text(wanted)
-        _install_wheels(home, request)
+        _install_wheels(home, home.wheels / request["wheels"][0], sees_all, request["offline"])
         write(home.stamp, json.dumps(request["stamp"]).encode())
     return {}
 
@@ -78,8 +78,6 @@ def _make_environment(home: Home, sees_all: bool) -> None:
     if sees_all and sys.prefix != sys.base_prefix:
         # This Python is in an environment itself. An environment made from it sees only the system's packages, so the
         # packages of this one are added.
-        import site
-
         (_packages_of(home) / "parent.pth").write_text("\n".join(site.getsitepackages()) + "\n")
 
 
@@ -104,20 +102,19 @@ def _unpack(home: Home, wheel: Path) -> None:
     command.chmod(0o755)
 
 
-def _install_wheels(home: Home, request: dict) -> None:
+def _install_wheels(home: Home, ours: Path, sees_all: bool, is_offline: bool) -> None:
     pip = [str(home.python), "-m", "pip", "--disable-pip-version-check", "--no-input", "install", "--quiet"]
     pip.append("--no-user")  # a pip.conf may ask for --user, which fails in an environment
-    ours = [str(home.wheels / request["wheel"])]
-    if request["offline"]:
+    if is_offline:
         pip += ["--no-index", "--find-links", str(home.wheels)]
-    if not request["system_site_packages"]:
+    if not sees_all:
         say(news="installing the dependencies")
-        proxy = "" if request["offline"] else proxy_note()
-        run([*pip, *ours], "install failed", "pip cannot install the dependencies", proxy)
+        proxy = "" if is_offline else proxy_note()
+        run([*pip, str(ours)], "install failed", "pip cannot install the dependencies", proxy)
     say(news="installing gossip")
-    _unpack(home, home.wheels / request["wheel"])
+    _unpack(home, ours)
     check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
-    advice = "; install it there, or leave --system-site-packages out" if request["system_site_packages"] else ""
+    advice = "; install it there, or leave --system-site-packages out" if sees_all else ""
     run([str(home.python), "-P", "-c", check], "install failed", "gossip does not start there", advice)
     # Here, because all hosts do it at the same time. Their nodes start one after the other: the first, then the rest.
     say(news="compiling kernels")
@@ -147,9 +144,7 @@ def run(words: list, code: str, what: str, advice: str = "") -> str:
         return text
     if "No space left on device" in text or "Disk quota exceeded" in text:
         raise MachineError("disk full", "its disk is full; make room there and run the command again")
-    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("[notice]")] or [
-        "it gave no reason"
-    ]
-    errors = [line for line in lines if line.startswith("ERROR: ")] or lines[-1:]
+    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("[notice]")]
+    errors = [line for line in lines if line.startswith("ERROR: ")] or lines or ["it gave no reason"]
     error = re.sub(r"://\S*@", "://", errors[-1].removeprefix("ERROR: "))  # pip may quote a proxy with its password
     raise MachineError(code, f"{what}: {error}{advice}")

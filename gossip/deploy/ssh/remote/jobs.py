@@ -12,16 +12,16 @@ import secrets
 import time
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import modified_at, read_json, write
+from gossip.deploy.ssh.remote.files import in_home, modified_at, read_json, write
 from gossip.deploy.ssh.remote.folders import Home, NodeFolder
 from gossip.deploy.ssh.remote.forwarder import start_forwarder, stop_forwarder
 from gossip.deploy.ssh.remote.installing import probe
 from gossip.deploy.ssh.remote.job_script import job_script
 from gossip.deploy.ssh.remote.nodes import purge
-from gossip.deploy.ssh.remote.replies import Heartbeat, say
+from gossip.deploy.ssh.remote.replies import say
 from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, command_of, jobs_of, tell
 from gossip.process.errors import MachineError
-from gossip.process.processes import last_lines, wait_until
+from gossip.process.processes import last_lines
 
 # Until the queue is asked again whether jobs have ended: doubles each time, up to the maximum. All users share it.
 POLL_FIRST_S, POLL_MAX_S = 0.25, 4.0
@@ -65,9 +65,6 @@ class QueueHome(Home):
         name = read_json(self.swarm_file).get("name")
         return jobs_of(self.system, name) if name else {}
 
-    def node(self, name: str) -> NodeFolder:
-        return JobFolder(self.nodes / name, self.jobs().get(number_of(name)))
-
     def all_nodes(self) -> list[NodeFolder]:
         paths = sorted(self.nodes.iterdir()) if self.nodes.is_dir() else []
         jobs = self.jobs() if paths else {}
@@ -87,11 +84,11 @@ def probe_queue(home: QueueHome, request: dict) -> dict:
 
 def start_jobs(home: QueueHome, request: dict) -> dict:
     """Submit a job for each requested node that has none. They may wait for hours, so nobody waits for them."""
-    wanted = {number_of(node["node"]): node["words"] for node in request["nodes"]}
+    wanted = {number_of(name): place for name, place in request["nodes"].items()}
     with home.alone():
         for number in wanted:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
-        swarm = _told(home, request, wanted)
+        swarm = _write_swarm(home, request, wanted)
         if swarm["ticket"]:  # it began outside the cluster, where only the login node may reach it
             start_forwarder(home.path, home.python, swarm["secret"])
         have = home.jobs()
@@ -99,35 +96,26 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
         if missing:
             say(news=f"submitting {len(missing)} to {SYSTEMS[home.system].title}")
             _submit(home, swarm, missing)
-    names = {node["node"] for node in request["nodes"]}
-    return {"nodes": [node.status() for node in home.all_nodes() if node.name in names]}
+    return {"nodes": [node.status() for node in home.all_nodes() if node.name in request["nodes"]]}
 
 
-def _told(home: QueueHome, request: dict, wanted: dict[int, list]) -> dict:
+def _write_swarm(home: QueueHome, request: dict, wanted: dict[int, dict]) -> dict:
     """What the jobs are told, also written into jobs.json. The secret is made once."""
     known = read_json(home.swarm_file)
     secret = known.get("secret") or secrets.token_hex(32)
-    data_dir = request["data_dir"] and str(Path.home() / Path(request["data_dir"]).expanduser())
     swarm = {
         "name": known.get("name") or f"gossip-{secrets.token_hex(4)}",  # PBS takes 15 letters
         "queue": home.queue,
         "python": str(home.python),
         "secret": secret,
-        "nodes": known.get("nodes", {}) | {str(number): _place(words) for number, words in wanted.items()},
+        "nodes": known.get("nodes", {}) | {str(number): place for number, place in wanted.items()},
         "folder": str(home.path),
         "files": request["files"],
-        "data_dir": data_dir,
+        "data_dir": in_home(request["data_dir"]),
         "ticket": request["ticket"] or known.get("ticket", ""),
     }
     write(home.swarm_file, json.dumps(swarm).encode())
     return swarm
-
-
-def _place(words: list) -> dict:
-    """Port, shard and public address from the words of `gossip node` that the other end has put together."""
-    given = dict(zip(words[1::2], words[2::2], strict=True))
-    port = int(given["--listen"].rpartition(":")[2])
-    return {"port": port, "shard": int(given["--shard"]), "advertise": given.get("--advertise", "")}
 
 
 def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
@@ -146,14 +134,8 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
         told: dict[tuple[str, str], int] = {}  # (id, start) -> its node's number; a job that began again is told again
         killed: dict[tuple[str, str], int] = {}
         deadline = time.perf_counter() + request["goodbye_s"]
-        poll_at, pause_s = 0.0, POLL_FIRST_S
-
-        def are_gone() -> bool:
-            nonlocal poll_at, pause_s
-            if time.perf_counter() < poll_at:
-                return False
-            jobs = home.jobs()
-            poll_at, pause_s = time.perf_counter() + pause_s, min(2 * pause_s, POLL_MAX_S)
+        pause_s = POLL_FIRST_S
+        while jobs := home.jobs():
             waiting = [job for job in jobs.values() if job.is_waiting]
             running = {(job.id, job.began): job for job in jobs.values() if not job.is_waiting}
             tell(home.system, system.cancel, waiting)
@@ -163,11 +145,12 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
             if time.perf_counter() > deadline:
                 tell(home.system, system.cancel, [job for key, job in running.items() if key not in killed])
                 killed.update({key: job.number for key, job in running.items()})
-            return not jobs
-
-        if not wait_until(are_gone, request["goodbye_s"] + END_WITHIN_S, Heartbeat()):
-            left = ", ".join(job.id for job in home.jobs().values())
-            raise MachineError("jobs left", f"its queue has not ended these jobs yet: {left}; run the same again")
+            if time.perf_counter() > deadline + END_WITHIN_S:
+                left = ", ".join(job.id for job in jobs.values())
+                raise MachineError("jobs left", f"its queue has not ended these jobs yet: {left}; run the same again")
+            say(alive=1)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, POLL_MAX_S)
         stop_forwarder(home.path)
     if request["purge"]:
         purge(home)

@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Iterator
 
 from gossip.deploy.ssh.remote.fetching import collect, logs
 from gossip.deploy.ssh.remote.folders import Home
@@ -16,21 +15,20 @@ from gossip.deploy.ssh.remote.installing import install, probe
 from gossip.deploy.ssh.remote.jobs import QueueHome, probe_queue, start_jobs, stop_jobs
 from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, measure_round_trips, measure_steps
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
-from gossip.deploy.ssh.remote.receiving import receive_features, restore
+from gossip.deploy.ssh.remote.receiving import store
 from gossip.deploy.ssh.remote.replies import say
 from gossip.process.errors import MachineError
 
 ACTIONS = {
     "probe": probe,
     "install": install,
-    "features": receive_features,
+    "store": store,
     "start": start,
     "stop": stop,
     "status": status,
     "logs": logs,
     "collect": collect,
     "ticket": ticket,
-    "restore": restore,
     "measure steps": measure_steps,
     "measure listen": measure_listen,
     "measure round trips": measure_round_trips,
@@ -47,10 +45,14 @@ def main() -> None:
     request = json.loads(sys.stdin.buffer.readline())
     say(ready=1)  # the other end sends its files after this
     try:
-        with _as_machine_errors(request["root"]):
-            say(answer=_act(request))
+        say(answer=_act(request))
     except MachineError as error:
         say(error=error.code, text=str(error))
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            say(error="disk full", text=f"its disk is full ({request['root']}); make room there and go on")
+        else:
+            say(error="failed", text=f"{error.strerror or error}: {error.filename or request['root']}")
     with contextlib.suppress(OSError):
         sys.stdout.close()
     os._exit(0)
@@ -62,17 +64,6 @@ def _act(request: dict) -> dict:
     if queue and action in QUEUE_ACTIONS:
         return QUEUE_ACTIONS[action](QueueHome(request["root"], queue), request)
     return ACTIONS[action](Home(request["root"]), request)
-
-
-@contextlib.contextmanager
-def _as_machine_errors(root: str) -> Iterator[None]:
-    """Turns an OSError into a MachineError, which is sent to the other end."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise MachineError("disk full", f"its disk is full ({root}); make room there and go on") from error
-        raise MachineError("failed", f"{error.strerror or error}: {error.filename or root}") from error
 
 
 if __name__ == "__main__":

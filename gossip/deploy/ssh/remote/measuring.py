@@ -16,17 +16,16 @@ import socket
 import statistics
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import write
+from gossip.deploy.ssh.remote.files import blocks, in_home, write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import run
-from gossip.deploy.ssh.remote.replies import Heartbeat, say
+from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
@@ -61,7 +60,7 @@ def measure_steps(home: Home, request: dict) -> dict:
         words += ["--nodes", str(request["nodes"]), "--slots", str(request["slots"])]
         words += ["--seconds", str(request["seconds"]), "--round-trip", str(1e3 * request["round_trip_s"])]
         if request["data_dir"]:
-            words += ["--data-dir", str(Path.home() / Path(request["data_dir"]).expanduser())]
+            words += ["--data-dir", in_home(request["data_dir"])]
         say(news="timing its steps")
         timing = [pool.submit(run, words, "not timed", "cannot time its steps") for _ in range(count)]
         try:
@@ -103,8 +102,7 @@ def measure_listen(home: Home, request: dict) -> dict:
         ends_at = time.perf_counter() + LISTEN_MAX_S
         while time.perf_counter() < ends_at:
             say(port=listener.getsockname()[1], hosts=asked.stdout.split())
-            readable, _, _ = select.select([sys.stdin], [], [], 0.5)
-            if readable and not os.read(sys.stdin.fileno(), 4096):
+            if has_hung_up():
                 break
     return {}
 
@@ -112,14 +110,8 @@ def measure_listen(home: Home, request: dict) -> dict:
 def listener_at(first: int, slots: int) -> socket.socket:
     """Listen at the first free port of the host's nodes, or at one just above where nodes use them all."""
     for port in [*range(first, min(first + slots + PORTS_BEYOND, 65_536)), 0]:
-        listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            listener.bind(("0.0.0.0", port))
-            listener.listen(CLIENTS_MAX)
-            return listener
-        except OSError:
-            listener.close()
+        with contextlib.suppress(OSError):
+            return socket.create_server(("0.0.0.0", port), backlog=CLIENTS_MAX)
     raise MachineError("no port", f"no port is free there from {first} on")
 
 
@@ -248,12 +240,9 @@ def reason_of(error: OSError) -> str:
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
     """The next `size` bytes. Raises OSError where the connection ends before."""
-    data = b""
-    while len(data) < size:
-        piece = connection.recv(size - len(data))
-        if not piece:
-            raise ConnectionResetError("it hung up")
-        data += piece
+    data = b"".join(blocks(connection.recv, size))
+    if len(data) < size:
+        raise ConnectionResetError("it hung up")
     return data
 
 

@@ -7,9 +7,8 @@ import json
 import shutil
 import subprocess
 import time
-from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import size_of, write
+from gossip.deploy.ssh.remote.files import in_home, size_of, write
 from gossip.deploy.ssh.remote.folders import JOIN_LINE, Home, NodeFolder
 from gossip.deploy.ssh.remote.replies import Heartbeat, say
 from gossip.process.logout import words_to_outlive_the_login
@@ -17,23 +16,23 @@ from gossip.process.processes import end_processes, record_of, start_in_backgrou
 
 
 def start(home: Home, request: dict) -> dict:
-    """Start the requested nodes that do not run, and wait until each one is ready or has ended."""
+    """Start the requested nodes that do not run, and wait until each one is ready or has ended.
+
+    The request's `nodes` has the port, shard and advertised address of each, by its name.
+    """
     with home.alone():
         home.nodes.mkdir(parents=True, exist_ok=True)
         for name, text in request["files"].items():
             write(home.path / name, text.encode())
-        for wanted in request["nodes"]:
-            words = wanted["words"]
-            if request["data_dir"]:
-                words = [*words, "--data-dir", str(Path.home() / Path(request["data_dir"]).expanduser())]
-            _start_node(home, home.node(wanted["node"]), words, request["ticket"])
-    waiting = [home.node(wanted["node"]) for wanted in request["nodes"]]
+        for name, place in request["nodes"].items():
+            _start_node(home, home.node(name), place, in_home(request["data_dir"]), request["ticket"])
+    waiting = [home.node(name) for name in request["nodes"]]
     say(news="compiling" if len(waiting) == 1 else f"compiling, {len(waiting)} nodes")
     wait_until(lambda: all(node.ticket() or not node.pid() for node in waiting), request["ready_within_s"], Heartbeat())
-    return {"nodes": [home.node(wanted["node"]).status() for wanted in request["nodes"]]}
+    return {"nodes": [node.status() for node in waiting]}
 
 
-def _start_node(home: Home, node: NodeFolder, words: list, ticket: str) -> None:
+def _start_node(home: Home, node: NodeFolder, place: dict, data_dir: str, ticket: str) -> None:
     """Start a node in the background. Where its folder holds a run, the node resumes it with the same identity.
 
     `gossip node --detach` is not used: it ends a node that has no run folder after a minute, which may be too short to
@@ -43,7 +42,10 @@ def _start_node(home: Home, node: NodeFolder, words: list, ticket: str) -> None:
         return
     node.path.mkdir(parents=True, exist_ok=True)
     record = {"began": time.time(), "log_bytes": size_of(node.run_log)}
-    words = [*words, "--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]
+    words = ["spec.toml", "--listen", f"tcp://0.0.0.0:{place['port']}", "--shard", str(place["shard"])]
+    words += ["--advertise", place["advertise"]] if place["advertise"] else []
+    words += ["--data-dir", data_dir] if data_dir else []
+    words += ["--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]
     words += ["--join", "-"] if ticket else []
     with node.start_log.open("w+b") as log:
         process = start_in_background(

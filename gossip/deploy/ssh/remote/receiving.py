@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import sys
 from pathlib import Path
 
+from gossip.deploy.ssh.remote.files import blocks, file_hash, size_of
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.process.errors import MachineError
 
@@ -15,29 +15,18 @@ def receive(folder: Path, files: list) -> None:
     for name, size, sha256 in files:
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        part, left, digest = path.with_name(path.name + ".part"), size, hashlib.sha256()
+        part = path.with_name(path.name + ".part")
         with part.open("wb") as file:
-            while left:
-                data = sys.stdin.buffer.read(min(left, 1 << 18))
-                if not data:
-                    raise MachineError("cut off", f"the copy of {name} was cut off; run the command again")
-                file.write(data)
-                digest.update(data)
-                left -= len(data)
-        if digest.hexdigest() != sha256:
+            file.writelines(blocks(sys.stdin.buffer.read, size))
+        if size_of(part) < size:
+            raise MachineError("cut off", f"the copy of {name} was cut off; run the command again")
+        if file_hash(part) != sha256:
             raise MachineError("damaged", f"the copy of {name} is not what was sent; run it again")
         part.replace(path)
 
 
-def receive_features(home: Home, request: dict) -> dict:
-    """Receive the prepared data set that the nodes train on."""
+def store(home: Home, request: dict) -> dict:
+    """Receive features/, which the nodes train on, or nodes/: runs of an earlier machine, which go on here."""
     with home.alone():
-        receive(home.features, request["files"])
-    return {}
-
-
-def restore(home: Home, request: dict) -> dict:
-    """Receive the run folders of nodes that ran on an earlier machine, so that they go on here."""
-    with home.alone():
-        receive(home.nodes, request["files"])
+        receive(home.path, request["files"])
     return {}

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import select
 import sys
 import time
 
@@ -19,6 +21,12 @@ def say(**fields: object) -> None:
     with contextlib.suppress(OSError):
         sys.stdout.write("\n" + MARK + json.dumps(fields) + "\n")
         sys.stdout.flush()
+
+
+def has_hung_up() -> bool:
+    """Wait half a second at most, and return whether the other end has closed the connection."""
+    readable, _, _ = select.select([sys.stdin], [], [], 0.5)
+    return bool(readable) and not os.read(sys.stdin.fileno(), 4096)
 
 
 class Heartbeat:
