@@ -16,7 +16,7 @@ import click
 from gossip import __version__
 from gossip.commands import background, data, experiments, options, own, owner
 from gossip.commands.options import FILE, PATH, bytes_per_s, checked_by, flag, is_given, option, text_option
-from gossip.commands.output import print_json, wants_json
+from gossip.commands.output import print_json
 from gossip.commands.sections import SECTIONS, SectionedGroup
 from gossip.errors import GossipError, RunIsFinishedError, SpecError
 from gossip.history import COMPLETED
@@ -171,7 +171,7 @@ def node(
         experiment, data_dir = experiments.ready(experiment.on_this_machine(data_dir=data_dir)), ""
     context = click.get_current_context()
     if detach:
-        background.start(background.words_of(context), ticket, wants_json())
+        background.start(background.words_of(context), ticket)
         return
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from gossip.commands.output import print_json
 from gossip.errors import GossipError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
@@ -63,10 +64,9 @@ def console(report_fd: int) -> DetachedConsole:
     return DetachedConsole(from_parent(report_fd))
 
 
-def start(words: list[str], ticket: str, as_json: bool) -> None:
+def start(words: list[str], ticket: str) -> None:
     """Start a node in the background, and print how to watch and stop it. Raises GossipError with the node's error."""
     from gossip.deploy.background import LOG_NAME, start_detached
-    from gossip.observe import strict_json
 
     started = start_detached(words, ticket)
     run = shell.quote(_shown(started.run))
@@ -78,15 +78,12 @@ def start(words: list[str], ticket: str, as_json: bool) -> None:
         click.echo(f"join   on another machine:\ngossip node --join {started.ticket}")
     for notice in started.notices:
         click.echo(notice)
-    if as_json:
-        found = {"run": str(started.run), "pid": started.pid, "ticket": started.ticket, "began": started.began}
-        click.echo(strict_json(found))
+    print_json({"run": str(started.run), "pid": started.pid, "ticket": started.ticket, "began": started.began})
 
 
-def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
+def stop_here(given: str, patience_s: float, kill: bool) -> None:
     """Stop a node on this machine, and print how it ended. given: as for `the_running_node`. Raises GossipError."""
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
-    from gossip.observe import strict_json
     from gossip.runs.node_result import accuracy_note, has_model
 
     run = the_running_node(given)
@@ -104,8 +101,7 @@ def stop_here(given: str, patience_s: float, kill: bool, as_json: bool) -> None:
         click.echo(f"{shown}: the node ended without saving a result; see the end of {shown}/{LOG_NAME}")
     if result.get("outcome") not in COMPLETED:
         click.echo(f"go on with\n  gossip node --run-dir {shown}")
-    if as_json:
-        click.echo(strict_json(stopped))
+    print_json(stopped)
     if not result and not stopped["killed"]:
         raise GossipError("what the node had learnt since its last checkpoint is lost")
 

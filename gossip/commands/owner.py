@@ -11,7 +11,7 @@ import click
 
 from gossip.commands.background import STOP_PATIENCE_S, stop_here
 from gossip.commands.options import PATH, as_json, flag, option
-from gossip.commands.output import print_json, wants_json
+from gossip.commands.output import print_json
 from gossip.errors import SpecError
 from gossip.platforms import shell
 from gossip.ui.streams import printable
@@ -75,7 +75,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
     Example: gossip stop runs/mnist-mlp
     """
     if where is None:
-        stop_here(here, patience_s, kill, wants_json())
+        stop_here(here, patience_s, kill)
     elif here:
         raise click.UsageError(
             "expected either RUN, to stop this machine's node, or --run, to end the run on the whole swarm"

@@ -55,7 +55,7 @@ def unit(
         run = RunFolder(started.run)
         unit_text(run)  # raises its errors before the node is stopped
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the unit alone
-            stop_here(str(run.path), STOP_PATIENCE_S, kill=False, as_json=False)
+            stop_here(str(run.path), STOP_PATIENCE_S, kill=False)
     else:
         if not what:
             raise SpecError("expected a run's folder, an experiment file, or --join TICKET")
