@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 
@@ -36,11 +36,6 @@ from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update
 from gossip.rule import low_rank
-
-COUNTERS = (
-    "offers", "answers", "applied", "blocks_mixed", "blocks_failed", "blocks_refused",
-    "momentum_mixed", "draws", "failed_share", "relative_distance",
-)  # fmt: skip
 
 # Blocks whose drift is measured for one offer: 4 million parameters, which takes some 2 ms. In a larger model the rest
 # keep their last measured drift: measuring all of 125 million parameters kept the trainer waiting for a whole step.
@@ -67,22 +62,24 @@ class MixStatistics:
     is_followed: bool = True  # false where our policy dropped some or all of the update
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MixerStatistics:
-    """Totals since the start. What is called recent is an average of about the last 20 exchanges."""
+    """Totals since the start, and averages of about the last 20 exchanges. Checkpoints keep them by these names."""
 
-    offers: int
-    answers: int  # to offers of peers
-    applied: int  # answers of peers to our offers
-    applied_in_part: int  # of these since this process began: the policy dropped some or all of the update
-    blocks_mixed: int
-    blocks_failed: int
-    blocks_refused: int
-    momentum_mixed: int  # blocks
-    blocks_in_flight: int
-    failed_share_recent: float
-    relative_distance_recent: float  # from offers of peers only: these hold the peer's values, an answer does not
-    range_median: float
+    offers: int = 0
+    answers: int = 0  # to offers of peers
+    applied: int = 0  # answers of peers to our offers
+    blocks_mixed: int = 0
+    blocks_failed: int = 0
+    blocks_refused: int = 0
+    momentum_mixed: int = 0  # blocks
+    draws: int = 0  # how often momentum was quantised: each time takes a new key
+    failed_share: float = 0.0  # of blocks
+    relative_distance: float = 0.0  # between peers' models and ours. From their offers: an answer lacks their values
+
+    @property
+    def failed_share_recent(self) -> float:
+        return self.failed_share
 
 
 class Mixer:
@@ -113,9 +110,8 @@ class Mixer:
         self.ref = x.copy()
         self.frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
         self.coder = codec.coder(self.ref, seed)
-        self._draws = 0  # how often momentum was quantised: each time takes a new key
         self._seed = np.uint64(seed)
-        self._in_flight = np.zeros(self.n_blocks, np.int32)
+        self.in_flight = np.zeros(self.n_blocks, np.int32)  # unanswered offers that hold the block
         self._mixed_in = np.zeros(self.n_blocks, np.int32)  # count of exchanges when the block was last mixed
         self._drift = np.zeros(self.n_blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
         self._every_block = np.arange(self.n_blocks, dtype=np.int32)
@@ -123,10 +119,8 @@ class Mixer:
         self.policy = policy or Policy()
         self.variances = variances or RunningVariances([])
         self._draw = np.random.default_rng(seed)  # of the coordinates that stay of an update
-        self._applied_in_part = 0
-        self._offers = self._answers = self._applied = 0
-        self._blocks_mixed = self._blocks_failed = self._blocks_refused = self._momentum_mixed = 0
-        self._failed_share = self._relative_distance = 0.0
+        self.counts = MixerStatistics()
+        self.applied_in_part = 0  # answers since this process began, of whose update the policy dropped some or all
 
     def offer(
         self, x: np.ndarray, fraction: float, skip_in_flight: bool, momentum: Averaged = None, bits: int = 4
@@ -146,7 +140,7 @@ class Mixer:
         score = self.policy.scores(self._drift, ages)
         is_open = (self._drift >= 0.0) & ~self.frozen.blocks
         if skip_in_flight:
-            is_open &= self._in_flight == 0
+            is_open &= self.in_flight == 0
         candidates = is_open.nonzero()[0]
         score[self.coder.lost_blocks()] = np.inf
         wanted = math.ceil(fraction * self.frozen.exchanged / BLOCK)
@@ -158,8 +152,8 @@ class Mixer:
         blocks = self._finite(x, candidates.astype(np.int32))
         if blocks.size == 0:
             return None
-        self._in_flight[blocks] += 1
-        self._offers += 1
+        self.in_flight[blocks] += 1
+        self.counts.offers += 1
         return self.coder.offer(x, blocks, bits, self._quantised_momentum(momentum, blocks))
 
     def respond(
@@ -187,18 +181,17 @@ class Mixer:
             told = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
             update, share = self._follow(x, offer.blocks, applied, peer)
         failed = applied.failed
-        self._answers += 1
+        self.counts.answers += 1
         self.policy.learn(update, failed)
         own, momentum_mixed, mixed = None, 0, _without(offer.blocks, failed)
         if offer.momentum is not None and momentum is not None and share == 1.0 and mixed.size:
             own = self._quantised_momentum(momentum, mixed)
             given = offer.momentum if mixed.size == n else offer.momentum.only(~failed)
             momentum_mixed = self._mix_momentum(momentum, mixed, given)
-        statistics = self._record(applied, mixed, momentum_mixed)
+        statistics, counts = self._record(applied, mixed, momentum_mixed, share), self.counts
         if statistics.failed < statistics.blocks and share == 1.0:
-            self._relative_distance += _rate(self._answers) * (statistics.relative_distance - self._relative_distance)
-        if share < 1.0:
-            statistics = replace(statistics, is_followed=False)
+            change = statistics.relative_distance - counts.relative_distance
+            counts.relative_distance += _rate(counts.answers) * change
         return self.coder.answer(x, offer, told, own, peer), statistics
 
     def apply(
@@ -229,8 +222,8 @@ class Mixer:
                 applied = self.coder.apply(x, offered, answer)
                 update, share = self._follow(x, blocks, applied, peer)
             taken = self.coder.finish(x, offered, answer, peer, share == 1.0)
-        self._applied += 1
-        self._applied_in_part += share < 1.0 and update.length > 0.0
+        self.counts.applied += 1
+        self.applied_in_part += share < 1.0 and update.length > 0.0
         self.policy.learn(update, applied.failed)
         mixed, momentum_mixed = _without(blocks, applied.failed), 0
         if answer.momentum is not None and momentum is not None and share == 1.0 and not was_given_up:
@@ -238,8 +231,7 @@ class Mixer:
             if mixed.size < given.codes.size:
                 given = given.only(~applied.failed[~answer.failed])
             momentum_mixed = self._mix_momentum(momentum, mixed, given)
-        statistics = self._record(applied, np.append(mixed, taken) if taken else mixed, momentum_mixed, taken)
-        return statistics if share == 1.0 else replace(statistics, is_followed=False)
+        return self._record(applied, np.append(mixed, taken) if taken else mixed, momentum_mixed, share, taken)
 
     def _follow(self, x: np.ndarray, blocks: np.ndarray, applied: Applied, peer: bytes) -> tuple[Update, float]:
         """Drop the part of an update to x that the policy does not allow. Returns what stays, and its share."""
@@ -249,9 +241,8 @@ class Mixer:
         has_changed = update.length > 0.0
         if share < 1.0:
             update.take_from(x, self.ref)
-            levels *= (
-                self._draw.random(levels.shape, np.float32) < share * share
-            )  # each coordinate in full or not at all
+            # Each coordinate stays in full or not at all.
+            levels *= self._draw.random(levels.shape, np.float32) < share * share
             update.add_to(x, self.ref)
             has_changed = bool(levels.any())
         self.variances.widen(x)
@@ -262,10 +253,10 @@ class Mixer:
 
     def give_up(self, blocks: np.ndarray) -> None:
         """Stop waiting for an answer about these blocks. Raises InvariantError if one is not in flight."""
-        in_flight = self._in_flight[blocks]
+        in_flight = self.in_flight[blocks]
         if np.count_nonzero(in_flight) < blocks.size:
             raise InvariantError("giving up blocks that are not in flight")
-        self._in_flight[blocks] = in_flight - 1
+        self.in_flight[blocks] = in_flight - 1
 
     def fragment(self, x: np.ndarray, momentum: np.ndarray | None, index: int) -> Fragment | None:
         """Fragment `index` of our state, see `fragment_of`. Raises IndexError beyond the last."""
@@ -286,13 +277,13 @@ class Mixer:
 
     def counters(self) -> dict[str, float]:
         """The plain numbers, by name."""
-        return self.coder.counters() | {name: getattr(self, f"_{name}") for name in COUNTERS}
+        return self.coder.counters() | asdict(self.counts)
 
     def restore_counters(self, counters: Mapping[str, float]) -> None:
         """Continue from a checkpoint's counters. The caller restores the arrays."""
         self.coder.restore_counters(counters)
-        for name in COUNTERS:
-            setattr(self, f"_{name}", counters[name])
+        for name in asdict(self.counts):
+            setattr(self.counts, name, counters[name])
 
     @property
     def ranges(self) -> np.ndarray:
@@ -302,23 +293,11 @@ class Mixer:
     @property
     def relative_distance(self) -> float:
         """Between peers' models and ours, an average of about the last 20 offers."""
-        return self._relative_distance
+        return self.counts.relative_distance
 
     def statistics(self) -> MixerStatistics:
-        return MixerStatistics(
-            offers=self._offers,
-            answers=self._answers,
-            applied=self._applied,
-            applied_in_part=self._applied_in_part,
-            blocks_mixed=self._blocks_mixed,
-            blocks_failed=self._blocks_failed,
-            blocks_refused=self._blocks_refused,
-            momentum_mixed=self._momentum_mixed,
-            blocks_in_flight=int(np.count_nonzero(self._in_flight)),
-            failed_share_recent=self._failed_share,
-            relative_distance_recent=self._relative_distance,
-            range_median=self.coder.counters().get("range_median", 0.0),
-        )
+        """A copy of `counts` as they are now."""
+        return replace(self.counts)
 
     def _survey(self, x: np.ndarray) -> None:
         """Measure drifts: of all blocks at first, later of the next SURVEYED_MAX."""
@@ -342,8 +321,8 @@ class Mixer:
             return None
         codes = np.empty(blocks.size, np.uint8)
         signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
-        self._draws += 1
-        key = momentum_kernels.key_of(self._seed, np.uint64(self._draws))
+        self.counts.draws += 1
+        key = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws))
         if isinstance(momentum, SecondMoments):
             return momentum.quantised(blocks, key)
         momentum_kernels.quantise(momentum, blocks, np.uint64(key), codes, signs, outer)
@@ -356,16 +335,16 @@ class Mixer:
         return int(momentum_kernels.mix(momentum, blocks, np.uint64(given.key), given.codes, given.signs, given.outer))
 
     def _record(
-        self, applied: Applied, mixed: np.ndarray, momentum_mixed: int, taken: tuple[int, ...] = ()
+        self, applied: Applied, mixed: np.ndarray, momentum_mixed: int, share: float, taken: tuple[int, ...] = ()
     ) -> MixStatistics:
-        """mixed: the blocks that did not fail, and those `taken`."""
+        """mixed: the blocks that did not fail, and those `taken`. share: of the update, that has stayed."""
         offered, failures, refusals = applied.failed.size, applied.failures - len(taken), applied.refusals
         self._mixed_in[mixed], self._drift[mixed] = self.exchanges, 0.0
-        self._blocks_mixed += offered - failures
-        self._blocks_failed += failures
-        self._blocks_refused += refusals
-        self._momentum_mixed += momentum_mixed
-        self._failed_share += _rate(self.exchanges) * (failures / offered - self._failed_share)
+        self.counts.blocks_mixed += offered - failures
+        self.counts.blocks_failed += failures
+        self.counts.blocks_refused += refusals
+        self.counts.momentum_mixed += momentum_mixed
+        self.counts.failed_share += _rate(self.exchanges) * (failures / offered - self.counts.failed_share)
         coordinates = max(1, offered - failures) * BLOCK
         return MixStatistics(
             blocks=offered,
@@ -375,11 +354,12 @@ class Mixer:
             relative_distance=(applied.gap_squares / applied.squares) ** 0.5 if applied.squares > 0.0 else 0.0,
             momentum_mixed=momentum_mixed,
             taken=taken,
+            is_followed=bool(share == 1.0),
         )
 
     @property
     def exchanges(self) -> int:
-        return self._answers + self._applied
+        return self.counts.answers + self.counts.applied
 
 
 def warm_up() -> None:

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.fragment import Fragment, fragment_count
-from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Vector
 from gossip.codec.partial_state import PartialState
 from gossip.codec.projections import Tensor
 from gossip.errors import InvariantError
@@ -31,8 +31,6 @@ from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.rule import Layout
 from gossip.rule.low_rank import MODEL_MAX, Projections
-
-Vector = NDArray[np.float32]
 
 
 class OptimizerState(Protocol):
@@ -89,7 +87,9 @@ class Replica:
         self.policy = ExchangePolicy(layout, config, statistics)
         self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
         self._optimizer, self.shares_momentum = optimizer, shares_momentum
-        self.projecting = Projecting(x, partial(_moments_of, optimizer, shares_momentum), self.mixer, self.policy, seed)
+        self.fragments = fragment_count(self.mixer.n_blocks)  # that make up the state
+        self._moments = partial(_moments_of, optimizer, shares_momentum)
+        self.projecting = Projecting(x, self._moments, self.mixer, self.policy, seed)
         # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
         self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
         # Our arrays, counters and optimizer steps, while a newer state is loaded over them.
@@ -98,17 +98,12 @@ class Replica:
         self._given_up: set[int] = set()  # ids in `_offered` whose answer is late
 
     @property
-    def fragments(self) -> int:
-        """How many fragments make up the state."""
-        return fragment_count(self.mixer.n_blocks)
-
-    @property
     def relative_distance(self) -> float:
         return self.mixer.relative_distance
 
     @property
     def failed_share(self) -> float:
-        return self.mixer.statistics().failed_share_recent
+        return self.mixer.counts.failed_share
 
     def arrays(self) -> dict[str, NDArray[Any]]:
         """The arrays that a checkpoint keeps, by name: not copies."""
@@ -125,7 +120,7 @@ class Replica:
         self, exchange_id: int, fraction: float, skip_in_flight: bool, with_momentum: bool = False, bits: int = 4
     ) -> AnyOffer | None:
         """Offer blocks, see `Mixer.offer`; None if none can be."""
-        momentum = self._shared_momentum if with_momentum else None
+        momentum = self._moments() if with_momentum else None
         offer = self.mixer.offer(self.x, fraction, skip_in_flight, momentum, bits)
         if offer is not None:
             self._offered[exchange_id] = offer.offered
@@ -135,11 +130,6 @@ class Replica:
     def has_second_moments(self) -> bool:
         """Whether exchanges may average Adam's second moments, once there are some."""
         return self._optimizer.has_second_moments
-
-    @property
-    def _shared_momentum(self) -> Vector | SecondMoments | None:
-        """Momentum or second moments that exchanges may read and average; None if they may not."""
-        return _moments_of(self._optimizer, self.shares_momentum)
 
     @property
     def awaited(self) -> int:
@@ -167,7 +157,7 @@ class Replica:
             is_awaited = np.zeros(self.mixer.n_blocks, np.bool_)
             is_awaited[np.concatenate(awaited)] = True
             unmoved = is_awaited[offer.blocks]
-        return self.mixer.respond(self.x, offer, self._shared_momentum if with_momentum else None, unmoved, peer)
+        return self.mixer.respond(self.x, offer, self._moments() if with_momentum else None, unmoved, peer)
 
     def apply(
         self, exchange_id: int, answer: AnyAnswer, peer: bytes = b"?", projections: Projections | None = None
@@ -176,7 +166,7 @@ class Replica:
         offered, was_given_up = self.offered(exchange_id), exchange_id in self._given_up
         del self._offered[exchange_id]
         self._given_up.discard(exchange_id)
-        done = self.mixer.apply(self.x, offered, answer, self._shared_momentum, peer=peer, was_given_up=was_given_up)
+        done = self.mixer.apply(self.x, offered, answer, self._moments(), peer=peer, was_given_up=was_given_up)
         self.projecting.apply(exchange_id, projections, done, peer, was_given_up)
         for block in done.taken:  # the peer's values replaced ours: the optimizer's state would drive them away again
             for array in self._optimizer.arrays.values():
@@ -214,10 +204,8 @@ class Replica:
     def begin_loading(self) -> None:
         """Get ready to load a newer state over ours. Ours is kept until the new one is complete and trusted."""
         copies = {name: array.copy() for name, array in self.arrays().items()}
-        self._partial, self._own_state = (
-            PartialState(self.mixer.n_blocks),
-            (copies, self.mixer.counters(), self._optimizer.updates),
-        )
+        self._own_state = copies, self.mixer.counters(), self._optimizer.updates
+        self._partial = PartialState(self.mixer.n_blocks)
 
     def load_fragment(self, index: int, peer: bytes, fragment: Fragment, keep: bool) -> None:
         """Write a donor's part of the state to x. keep: also keep a copy, to compare with another donor's."""
@@ -282,4 +270,5 @@ def _write(source: Vector, target: Vector) -> None:
 
 
 def _moments_of(optimizer: OptimizerState, shares_momentum: bool) -> Vector | SecondMoments | None:
+    """Momentum or second moments that exchanges may read and average; None if they may not."""
     return optimizer.momentum if shares_momentum else optimizer.second_moments

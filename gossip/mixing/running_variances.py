@@ -16,9 +16,8 @@ import contextlib
 from collections.abc import Iterator, Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
-Vector = NDArray[np.float32]
+from gossip.codec.interface import Vector
 
 
 class RunningVariances:

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.interface import Vector
 from gossip.codec.momentum import Momentum
 from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels import second_moments as kernels
 from gossip.kernels.blocks import BLOCK
 
-Vector = NDArray[np.float32]
 # The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
 # mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
 STEP_MAX = 4.0

@@ -7,10 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.interface import Vector
 from gossip.codec.lattice import displacement as displacement  # its place in version 0.4.0
 from gossip.kernels.blocks import BLOCK
-
-Vector = NDArray[np.float32]
 
 
 class Update(NamedTuple):

@@ -48,8 +48,7 @@ class AccessLink:
 
     def waiting(self, link: object) -> int:
         """Messages queued for this link."""
-        queue = self._queues.get(link)
-        return len(queue) if queue is not None else 0
+        return len(self._queues.get(link, ()))
 
     def send(self, link: object, size: float, on_part: OnPart, *given: Any) -> None:
         """Queue `size` bytes behind earlier ones of the same link.
@@ -60,7 +59,8 @@ class AccessLink:
         if not self._queues and math.isinf(self._bytes_per_s()):
             on_part(size, True, *given)
             return
-        self._queues.setdefault(link, deque()).append(_Message(size, _slice_bytes(size), on_part, given))
+        slice_bytes = min(SLICE_BYTES_MAX, max(SLICE_BYTES_MIN, size / SLICES))
+        self._queues.setdefault(link, deque()).append(_Message(size, slice_bytes, on_part, given))
         if not self._is_busy:
             self._next()
 
@@ -88,7 +88,3 @@ class AccessLink:
                 self._queues[link] = queue  # behind all other links
             message.on_part(taken, is_last, *message.given)
         self._next()
-
-
-def _slice_bytes(size: float) -> float:
-    return min(SLICE_BYTES_MAX, max(SLICE_BYTES_MIN, size / SLICES))

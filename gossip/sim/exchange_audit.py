@@ -34,7 +34,7 @@ class ExchangeAudit:
 
     def __init__(self) -> None:
         self.mixed = 0  # answers applied
-        self.mixed_in_part = 0  # of these: the offerer's policy dropped some or all of the update
+        self.names: dict[bytes, str] = {}  # of all nodes, by key
         self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
         self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
         self.one_sided: set[Exchange] = set()  # answered by a node that takes the offerer's model to be worse
@@ -84,7 +84,6 @@ class ExchangeAudit:
         theirs = self._moved.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
-        self.mixed_in_part += is_partial
         if peer in self.liars:
             return
         if theirs is None:
@@ -106,39 +105,31 @@ class AuditedWorkers(InlineWorkers):
     """The real workers. They report to the audit what each exchange does to x."""
 
     def __init__(
-        self,
-        world: World,
-        machine: Machine,
-        trainer: Trainer,
-        every_steps: int,
-        audit: ExchangeAudit,
-        names: dict[bytes, str],
+        self, world: World, machine: Machine, trainer: Trainer, every_steps: int, audit: ExchangeAudit
     ) -> None:
-        """names: of all nodes, by key."""
         super().__init__(world, machine, trainer, every_steps)
-        self._audit, self._name, self._names = audit, machine.name, names
+        self._audit, self._name, self._names = audit, machine.name, audit.names
 
     def _do(self, effect: ev.Effect) -> None:
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             super()._do(effect)
             return
-        trainer, before = self._trainer, self._trainer.x.copy()
-        counts_before, lost_before = trainer.replica.mixer.statistics(), trainer.replica.mixer.coder.lost_blocks()
+        trainer, mixer, before = self._trainer, self._trainer.replica.mixer, self._trainer.x.copy()
+        counts_before, partial_before, lost = mixer.statistics(), mixer.applied_in_part, mixer.coder.lost_blocks()
         if isinstance(effect, ev.Respond) and trainer.replica.policy.is_worse(effect.peer):
             self._audit.one_sided.add((self._names[effect.peer], effect.header.number))
         super()._do(effect)
-        counts = trainer.replica.mixer.statistics()
         if isinstance(effect, ev.PickBlocks):
-            if counts.offers > counts_before.offers:
+            if mixer.counts.offers > counts_before.offers:
                 self._audit.on_offer((self._name, effect.exchange_id), before)
         elif isinstance(effect, ev.Respond):
-            if counts.answers > counts_before.answers:
+            if mixer.counts.answers > counts_before.answers:
                 asker = self._names[effect.peer], effect.header.number
                 self._audit.on_answer(asker, self._name, before, trainer.x)
-        elif counts.applied > counts_before.applied:
+        elif mixer.counts.applied > counts_before.applied:
             own = self._name, effect.header.number
-            is_partial = counts.applied_in_part > counts_before.applied_in_part
-            self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost_before, is_partial)
+            is_partial = mixer.applied_in_part > partial_before
+            self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost, is_partial)
 
 
 def require(holds: bool, rule: str) -> None:

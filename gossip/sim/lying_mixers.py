@@ -21,13 +21,13 @@ from numpy.typing import NDArray
 
 from gossip.codec.answer import Answer
 from gossip.codec.fragment import Fragment
-from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered
+from gossip.codec.interface import AnyAnswer, AnyOffer
 from gossip.codec.lattice import LatticeCoder, displacement
 from gossip.codec.offer import Offer
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
-from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
+from gossip.mixing.mixer import Mixer, MixStatistics
 from gossip.rule.low_rank import LowRank, Subspace
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
@@ -94,19 +94,10 @@ class _Liar(Mixer):
         wanted = np.clip(self._levels(x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -most, most)
         return replace(answer, levels=(wanted * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
 
-    def apply(
-        self,
-        x: NDArray[np.float32],
-        offered: AnyOffered,
-        answer: AnyAnswer,
-        momentum: Averaged = None,
-        *,
-        peer: bytes = b"?",
-        was_given_up: bool = False,
-    ) -> MixStatistics:
+    def apply(self, x: NDArray[np.float32], *given: Any, **named: Any) -> MixStatistics:
         """The peer has moved towards a lie, which says nothing about where our own model should go."""
         x_before, ref_before = x.copy(), self.ref.copy()
-        done = super().apply(x, offered, answer, momentum, peer=peer, was_given_up=was_given_up)
+        done = super().apply(x, *given, **named)
         x[:], self.ref[:] = x_before, ref_before
         return done
 

@@ -69,12 +69,8 @@ class Disk:
         """Forget the checkpoints that the owner's rollbacks undo."""
         left = [old for old in self.earlier or () if not is_undone(old.saved_at, old.notes["commands"], commands)]
         newest = left[-1] if left else Disk()
-        self.steps, self.samples, self.notes, self.saved_at = (
-            newest.steps,
-            newest.samples,
-            newest.notes,
-            newest.saved_at,
-        )
+        self.steps, self.samples = newest.steps, newest.samples
+        self.notes, self.saved_at = newest.notes, newest.saved_at
         self.is_founders = self.is_founders and bool(left)
         self.earlier = left
 

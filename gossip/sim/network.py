@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 
 from gossip.net.ledger import (
@@ -65,7 +66,6 @@ class Place:
 
     delay_s: float = 0.0  # added to the model's delay, on every link of this host
     upload_bytes_per_s: float | None = None  # None: the model's
-    download_bytes_per_s: float | None = None
     region: int = 0
 
 
@@ -130,12 +130,9 @@ class Network:
             own = self.places.get(key, ORDINARY).upload_bytes_per_s
             return self.model.upload_bytes_per_s if own is None else own
 
-        def down() -> float:
-            own = self.places.get(key, ORDINARY).download_bytes_per_s
-            return self.model.download_bytes_per_s if own is None else own
-
-        access_links = AccessLink(self._world, up), AccessLink(self._world, down)
-        self._hosts[key] = _Host(deliver, address, ledger, *access_links, recorded_before=_recorded_bytes(ledger))
+        uplink = AccessLink(self._world, up)
+        downlink = AccessLink(self._world, lambda: self.model.download_bytes_per_s)
+        self._hosts[key] = _Host(deliver, address, ledger, uplink, downlink, recorded_before=_recorded_bytes(ledger))
         return SimTransport(self, key)
 
     def crash(self, key: bytes) -> None:
@@ -158,7 +155,7 @@ class Network:
             self._cut[b, a] = None
         for here, there in ((a, b), (b, a)):
             if here in self._hosts and there in self._hosts[here].links:
-                self._notice_silence(here, there, self._hosts[here].links[there])
+                self._world.after(SILENCE_S, self._notice_silence, here, there, self._hosts[here].links[there])
 
     def heal(self) -> None:
         """End all cuts."""
@@ -208,9 +205,9 @@ class Network:
 
         self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
 
-    def punch(self, key: bytes, punch: Punch) -> None:
+    def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
         """A link opens if both ends punch within PUNCH_S, each at the port by which the other's connection leaves."""
-        host, peer = self._hosts[key], punch.peer
+        host, punch = self._hosts[key], Punch(peer, address, dials)
         host.punches[peer] = punch
 
         def arrive() -> None:
@@ -218,19 +215,19 @@ class Network:
             if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or other is None:
                 return
             theirs = other.punches.get(key)
-            if punch.dials and self._listens_at(peer, punch.address, key):
+            if dials and self._listens_at(peer, address, key):
                 del host.punches[peer]
-                self._greet(key, peer, punch.address)
+                self._greet(key, peer, address)
             elif theirs is not None and self._punches_meet(punch, theirs):
                 del host.punches[peer], other.punches[key]
-                dialer, dial = (key, punch) if punch.dials else (peer, theirs)
+                dialer, dial = (key, punch) if dials else (peer, theirs)
                 self._greet(dialer, dial.peer, dial.address, Route.PUNCHED)
 
         def give_up() -> None:
             if host.punches.get(peer) is punch:
                 del host.punches[peer]
-                if punch.dials and self._hosts.get(key) is host:
-                    host.deliver(LinkRefused(peer, punch.address, "UNREACHABLE", f"nobody answers at {punch.address}"))
+                if dials and self._hosts.get(key) is host:
+                    host.deliver(LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}"))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)
         self._world.after(PUNCH_S, give_up)
@@ -439,11 +436,8 @@ class Network:
             self._hosts[key].deliver(event)
 
     def _notice_silence(self, key: bytes, peer: bytes, link: _Link) -> None:
-        def check() -> None:
-            if (key, peer) in self._cut or (peer, key) in self._cut:
-                self._end(key, peer, link, "heartbeats ceased")
-
-        self._world.after(SILENCE_S, check)
+        if (key, peer) in self._cut or (peer, key) in self._cut:
+            self._end(key, peer, link, "heartbeats ceased")
 
 
 def _recorded_bytes(ledger: Ledger) -> int:
@@ -454,20 +448,9 @@ class SimTransport:
     """One host's access to the network, with the methods of the live transport."""
 
     def __init__(self, network: Network, key: bytes) -> None:
-        self._network = network
         self.key = key
-
-    def dial(self, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
-        self._network.dial(self.key, peer, address, connect_s)
-
-    def punch(self, peer: bytes, address: str, dials: bool) -> None:
-        self._network.punch(self.key, Punch(peer, address, dials))
-
-    def try_address(self, peer: bytes, address: str) -> None:
-        self._network.try_address(self.key, peer, address)
-
-    def hang_up(self, peer: bytes) -> None:
-        self._network.hang_up(self.key, peer)
-
-    def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
-        return self._network.send(self.key, peer, frames, kind)
+        self.dial = partial(network.dial, key)
+        self.punch = partial(network.punch, key)
+        self.try_address = partial(network.try_address, key)
+        self.hang_up = partial(network.hang_up, key)
+        self.send = partial(network.send, key)

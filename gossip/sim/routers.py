@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import ipaddress
 from collections.abc import Hashable
-from dataclasses import dataclass
 
 _PUBLIC = ipaddress.ip_address("198.20.0.1")  # never dialed; the ranges for documentation are too small
 _PRIVATE = ipaddress.ip_address("10.0.0.1")
@@ -21,17 +20,12 @@ class Router(enum.StrEnum):
     RANDOM_PORTS = "random ports"  # each connection leaves by another port: punching fails
 
 
-@dataclass(frozen=True, slots=True)
-class _Home:
-    name: Hashable
-    router: Router
-
-
 class Routers:
     """The router of each host; none unless `put` says otherwise."""
 
     def __init__(self) -> None:
-        self._homes: dict[bytes, _Home] = {}
+        self._routers: dict[bytes, Router] = {}
+        self._homes: dict[bytes, str] = {}
         self._numbers: dict[Hashable, int] = {}  # of hosts and homes, for their IP addresses
         self._connections = 0
 
@@ -40,13 +34,13 @@ class Routers:
 
         Router.NONE in a shared home stands for a host to which the router forwards a port.
         """
-        self._homes[key] = _Home(home or key, router)
+        self._routers[key], self._homes[key] = router, home
 
     def of(self, key: bytes) -> Router:
-        return self._home(key).router
+        return self._routers.get(key, Router.NONE)
 
     def lets_in(self, dialer: bytes, listener: bytes) -> bool:
-        return self.of(listener) == Router.NONE or self._are_flatmates(dialer, listener)
+        return self.of(listener) == Router.NONE or self._share_a_home(dialer, listener)
 
     def listening_address(self, key: bytes, viewer: bytes) -> str:
         """The far end of a connection that `viewer` has dialed to `key`."""
@@ -55,21 +49,21 @@ class Routers:
     def source_address(self, key: bytes, viewer: bytes) -> str:
         """Where `viewer` sees a new connection of `key` come from."""
         port = SOURCE_PORT + self._number(key)
-        if self.of(key) == Router.RANDOM_PORTS and not self._are_flatmates(key, viewer):
+        if self.of(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
             self._connections += 1
             port = _RANDOM_PORTS[self._connections % len(_RANDOM_PORTS)]
         return f"{self._ip(key, viewer)}:{port}"
 
     def _ip(self, key: bytes, viewer: bytes) -> str:
-        if self._are_flatmates(key, viewer):
+        if self._share_a_home(key, viewer):
             return str(_PRIVATE + self._number(key))
-        return str(_PUBLIC + self._number(self._home(key).name))
+        return str(_PUBLIC + self._number(self._home(key)))
 
-    def _are_flatmates(self, one: bytes, other: bytes) -> bool:
-        return self._home(one).name == self._home(other).name
+    def _share_a_home(self, one: bytes, other: bytes) -> bool:
+        return self._home(one) == self._home(other)
 
-    def _home(self, key: bytes) -> _Home:
-        return self._homes.get(key) or _Home(key, Router.NONE)
+    def _home(self, key: bytes) -> Hashable:
+        return self._homes.get(key) or key
 
     def _number(self, name: Hashable) -> int:
         return self._numbers.setdefault(name, len(self._numbers))

@@ -28,6 +28,7 @@ from gossip.errors import InvariantError, SpecError
 from gossip.history import NodeHistory, has_model
 from gossip.observe import Event, EventLog, Silent
 from gossip.platforms.limits import available_memory
+from gossip.platforms.signals import on_signals
 from gossip.protocol.interface.messages import Phase
 from gossip.runs import RunFolder
 from gossip.runs.node_result import node_result
@@ -53,9 +54,8 @@ STEP_FIRST_S = 3e-5  # of every step, whatever the model
 PARAMETERS_PER_S = 1.25e9  # in the optimizer
 # Each of an exchange's three tasks in a live node: at least, and per parameter in it (analysis/bench/exchange_cost.py).
 EXCHANGE_FIRST_S, EXCHANGE_S = 4e-4, 5e-9
-EXCHANGE_CHARGED = (
-    2.3  # all CPU time of an exchange over that of its tasks: the rest is the network loop's and ZeroMQ's
-)
+# All CPU time of an exchange over that of its tasks: the rest is the network loop's and ZeroMQ's.
+EXCHANGE_CHARGED = 2.3
 
 ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
 ACQUAINTED_S = 2.0  # after this time, nodes that begin together are told each other's speed
@@ -103,14 +103,11 @@ def check_memory(node_bytes: int, nodes: int) -> None:
     """Raises SpecError where the nodes do not fit into memory, before any is made. The message says how many fit."""
     own = node_bytes + NODE_BYTES
     free = available_memory() * 0.9
-
-    def needed(count: int) -> float:
-        return count * (own + MEMBER_BYTES * count)
-
-    if needed(nodes) > free:
+    needed = nodes * (own + MEMBER_BYTES * nodes)
+    if needed > free:
         fitting = int((math.sqrt(own**2 + 4 * MEMBER_BYTES * free) - own) / (2 * MEMBER_BYTES))
         raise SpecError(
-            f"--nodes {nodes}: they need {needed(nodes) / 1e9:.1f} GB and {free / 1e9:.1f} GB are free; {fitting:,} fit"
+            f"--nodes {nodes}: they need {needed / 1e9:.1f} GB and {free / 1e9:.1f} GB are free; {fitting:,} fit"
         )
 
 
@@ -166,9 +163,7 @@ class Simulation:
         self._rng = random.Random(f"{plan.seed} conditions")
         self._living = 0
         self._is_cut_short = False  # by Ctrl-C, or by the plan's time
-        self._unreachable: dict[str, None] = {}
         self._returned: set[str] = set()  # bad members under new keys
-        self._paces: dict[str, Timing] = {}
         self._partition_sides: tuple[list[str], list[str]] = [], []  # the two sides of a partition, while it lasts
 
     # -- The whole run -------------------------------------------------------------------------------
@@ -207,7 +202,7 @@ class Simulation:
         self._is_cut_short = True
         for node in self.swarm.alive():
             self.swarm.stop(node.name)
-        self._log.close()
+        self._log.file.close()
         stories = list(self.stories.values())
         result = add_up(self.experiment, self.run_folder, stories, [story for story, _ in self.kept])
         if isinstance(self.workload, Training):
@@ -222,7 +217,7 @@ class Simulation:
         seconds = time.perf_counter() - began
         result |= {
             "seed": plan.seed,
-            "digest": self._log.digest(),
+            "digest": self._log.hash.hexdigest(),
             "virtual_s": round(world.now(), 6),
             "step_s": self.pace.step_s,
             "conditions": asdict(plan.conditions),
@@ -264,29 +259,20 @@ class Simulation:
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
         """Ctrl-C or SIGTERM ends the simulation, and what is done is summed up; a second one ends the process."""
-        before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-
-        def restore() -> None:
-            for number, handler in before.items():
-                signal.signal(number, handler)
 
         def stop(number: int, frame: object) -> None:
             self._is_cut_short = True
-            restore()
+            handlers.close()
 
-        for number in before:
-            signal.signal(number, stop)
-        try:
+        with contextlib.ExitStack() as handlers:
+            handlers.enter_context(on_signals(stop, signal.SIGINT, signal.SIGTERM))
             yield
-        finally:
-            restore()
 
     # -- Joins, crashes and partitions ---------------------------------------------------------------
 
     def put_behind(self, name: str, router: Router) -> None:
         """Put a node behind a router of its own, before it starts. Nodes are named n0, n1 and so on."""
         self.swarm.network.routers.put(self.swarm.key_of(name), router)
-        self._unreachable[name] = None
 
     def kill(self, name: str) -> None:
         """Crash a living node."""
@@ -298,7 +284,7 @@ class Simulation:
 
     def _join(self, is_bad: bool = False) -> None:
         """Add a node that joins through up to three others; if all have ended, it founds a swarm of its own."""
-        seeds = [node.name for node in self.swarm.alive() if node.name not in self._unreachable]
+        seeds = [node.name for node in self.swarm.reachable()]
         if seeds or not self._living:
             if is_bad:
                 self._returned.add(f"n{len(self.stories)}")
@@ -310,11 +296,12 @@ class Simulation:
         number, conditions, rng = len(self.stories), self.plan.conditions, self._rng
         name, shard = f"n{number}", number % self.experiment.data.shards
         self.stories[name] = NodeHistory(name, shard, self.swarm.world.now())
+        self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
         if (router := conditions.router(rng)) != Router.NONE and len(self.stories) > 1:
             self.put_behind(name, router)
-        pace = self._paces[name] = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
+        pace = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4))
         self._join_partition(name)
 
@@ -370,7 +357,7 @@ class Simulation:
     def _restart(self, name: str) -> None:
         self.stories[name].end, self.stories[name].ended_at = "", None
         spent = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
-        self.swarm.restart(name, pace=self._paces[name], make_workers=self._workers, spent=spent)
+        self.swarm.restart(name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, spent=spent)
         self._join_partition(name)
 
     def _cut(self, partition: Partition) -> None:
@@ -378,7 +365,7 @@ class Simulation:
         self._rng.shuffle(names)
         half = len(names) // 2
         self._partition_sides = names[:half], names[half:]
-        self.swarm.cut(*map(tuple, self._partition_sides))
+        self.swarm.cut(*self._partition_sides)
         self.swarm.world.after(partition.seconds, self._heal)
 
     def _join_partition(self, name: str) -> None:
@@ -386,7 +373,7 @@ class Simulation:
         ours, theirs = self._partition_sides
         if theirs and name not in (*ours, *theirs):
             ours.append(name)
-            self.swarm.cut((name,), tuple(theirs))
+            self.swarm.cut([name], theirs)
 
     def _heal(self) -> None:
         self._partition_sides = [], []
@@ -395,18 +382,10 @@ class Simulation:
     # -- Events and results --------------------------------------------------------------------------
 
     def _record(self, name: str, event: str, fields: dict[str, Any]) -> None:
-        log = self._logs.get(name)
-        if log is None:
-            log = self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
+        log = self._logs[name]
         log(event, fields)
         for finding in self.workload.findings(name, event, fields):
             log("finding", finding.told())
-
-    def on_line(self, event: Event) -> None:
-        """Called for each event written to events.jsonl."""
-        self.stories[event["node"]].on_event(event)
-        self.console.on_event(event)
-        self.console.view.progress = max(self.console.view.progress, event["t"] / self.plan.time_s)
 
     def _on_end(self, node: SimNode) -> None:
         """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
@@ -442,25 +421,19 @@ class _HashedLog:
     """events.jsonl, and the SHA-256 of all lines ever written to it."""
 
     def __init__(self, run: RunFolder) -> None:
-        self._file = run.open_events()
-        self._hash = hashlib.sha256()
+        self.file = run.open_events()
+        self.hash = hashlib.sha256()
 
     def write(self, line: str) -> None:
-        self._hash.update(line.encode())
-        self._file.write(line)
+        self.hash.update(line.encode())
+        self.file.write(line)
 
     def flush(self) -> None:
         pass
 
-    def close(self) -> None:
-        self._file.close()
-
-    def digest(self) -> str:
-        return self._hash.hexdigest()
-
 
 class _EventConsole(Silent):
-    """Takes the place of a node's console: hands written events to the simulation."""
+    """Takes the place of a node's console: hands each written event to the simulation's histories and console."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
@@ -469,4 +442,7 @@ class _EventConsole(Silent):
         self._simulation.console.say(line)
 
     def on_event(self, event: Event) -> None:
-        self._simulation.on_line(event)
+        simulation, view = self._simulation, self._simulation.console.view
+        simulation.stories[event["node"]].on_event(event)
+        simulation.console.on_event(event)
+        view.progress = max(view.progress, event["t"] / simulation.plan.time_s)

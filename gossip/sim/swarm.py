@@ -12,6 +12,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from gossip.engine import Engine, Workers
@@ -33,6 +34,7 @@ from gossip.protocol.settings import RunSettings
 from gossip.sim import frames
 from gossip.sim.machine import Disk, IdleWorkers, Machine, Timing
 from gossip.sim.network import Network, NetworkModel
+from gossip.sim.routers import Router
 from gossip.sim.world import World
 
 SPEC_HASH = b"simulate"
@@ -54,9 +56,7 @@ class SimNode:
     alive: bool = True
     wakes_at: float = math.inf
     paused: bool = False
-    backlog: list[tuple[Callable[..., None], tuple[Any, ...]]] = field(
-        default_factory=list
-    )  # to be called after the pause
+    backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
 
     @property
     def node(self) -> Node:
@@ -136,30 +136,21 @@ class SimSwarm:
         """
         known = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
-        return self._start(
-            name, known, pace or Timing(), make_workers, incarnation=0, disk=Disk(), offset_s=offset_s, keys=keys
-        )
+        disk = Disk(is_founders=not seeds)
+        return self._start(name, known, pace or Timing(), make_workers, disk, offset_s, keys)
 
     def acquaint(self) -> None:
         """Tell every node of all others and of their progress, as they would know after some minutes."""
-        now = self.world.now()
         known = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
-            members = node.node.membership.members
+            members, now = node.node.membership.members, self.world.now() + node.offset_s
             for update in known:
                 if update.key in members:
-                    members.hear(members[update.key], update, now + node.offset_s, first_hand=False)
+                    members.hear(members[update.key], update, now, first_hand=False)
                 elif update.key != node.key:
-                    members[update.key] = Member(
-                        update.key,
-                        update.address,
-                        update.incarnation,
-                        State(update.state),
-                        update.status,
-                        now + node.offset_s,
-                        since=now + node.offset_s,
-                        told=update,
-                    )
+                    identity = update.key, update.address, update.incarnation
+                    member = Member(*identity, State(update.state), update.status, now, since=now, told=update)
+                    members[update.key] = member
 
     def restart(
         self,
@@ -176,22 +167,11 @@ class SimSwarm:
         """
         before = self.nodes[name]
         self.network.crash(before.key)
-        offset_s = before.offset_s
         met = {member.key: member.address for member in before.node.membership.members.values()}
         known = tuple((dict(before.node.settings.seeds) | met).items())
         incarnation = before.node.membership.incarnation + 1  # the last one it used is on its disk
-        disk = before.disk if has_disk else None
-        return self._start(
-            name,
-            known,
-            pace or Timing(),
-            make_workers,
-            incarnation=incarnation,
-            disk=disk,
-            offset_s=offset_s,
-            spent=spent,
-            keys=before.node.keys.kept(),
-        )
+        disk, keys = before.disk if has_disk else Disk(), before.node.keys.kept()
+        return self._start(name, known, pace or Timing(), make_workers, disk, before.offset_s, keys, incarnation, spent)
 
     def _start(
         self,
@@ -199,20 +179,16 @@ class SimSwarm:
         seeds: tuple[tuple[bytes, str], ...],
         pace: Timing,
         make_workers: MakeWorkers | None,
-        *,
-        incarnation: int,
-        disk: Disk | None,
+        disk: Disk,
         offset_s: float,
         keys: KeptKeys,
+        incarnation: int = 0,
         spent: Mapping[str, Any] | None = None,
     ) -> SimNode:
-        """disk: None for a node that comes back with nothing but its key."""
         key = self.key_of(name)
         address = self.address_of(name)
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_back = incarnation > 0 and disk is not None and (bool(disk.notes) or disk.is_founders)
-        disk = disk or Disk()
-        disk.is_founders |= not seeds and incarnation == 0
+        is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
         settings = self.settings.of_node(
             key=key,
             address=address,
@@ -229,10 +205,7 @@ class SimSwarm:
         make = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
         ledger = Ledger()
-        if spent is not None:
-            ledger.restore(spent)
-        elif is_back and disk.notes:
-            ledger.restore(disk.notes["ledger"])
+        ledger.restore(disk.notes.get("ledger", {}) if spent is None else spent)
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
@@ -292,14 +265,18 @@ class SimSwarm:
         key = self.nodes[name].key
         self.network.malice[key] = lambda frames: _with_own_status(frames, key, lie)
 
-    def cut(self, left: tuple[str, ...], right: tuple[str, ...]) -> None:
-        """Cut all traffic between two groups of nodes."""
+    def cut(self, left: Sequence[str], right: Sequence[str], *, one_way: bool = False) -> None:
+        """Cut all traffic between two groups of nodes; one_way: only that from left to right."""
         for a in left:
             for b in right:
-                self.network.cut(self.nodes[a].key, self.nodes[b].key)
+                self.network.cut(self.nodes[a].key, self.nodes[b].key, one_way=one_way)
 
     def alive(self) -> list[SimNode]:
         return [node for node in self.nodes.values() if node.alive]
+
+    def reachable(self) -> list[SimNode]:
+        """The living nodes that are not behind a router."""
+        return [node for node in self.alive() if self.network.routers.of(node.key) == Router.NONE]
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
         """Run for `seconds` of virtual time at most; True as soon as `stop()` holds."""
@@ -329,30 +306,21 @@ class SimSwarm:
         if not node.alive:
             return
         if node.paused:
-            node.backlog.append((act, given))
+            node.backlog.append(partial(act, *given))
             return
         act(*given)
         if self.is_checked:
             check(node.node)
-        if node.engine.finished == ROLLED_BACK:
-            node.alive = False
-            self.world.after(0.5, self._start_over, node)
-            return
         if node.engine.finished is not None:
             node.alive = False
-            self.on_end(node)
+            if node.engine.finished != ROLLED_BACK:
+                self.on_end(node)
             self.world.after(0.5, self._end, node)  # lets its goodbyes out first
             return
         deadline = node.engine.next_deadline() - node.offset_s
         if deadline < node.wakes_at:
             node.wakes_at = deadline
             self.world.after(deadline - self.world.now() + ROUNDING_S, self._tick, node)
-
-    def _start_over(self, node: SimNode) -> None:
-        """Start a node from the newest checkpoint that the owner's rollbacks have left."""
-        if self.nodes[node.name] is node:  # it has not been restarted meanwhile
-            node.disk.go_back(node.node.commands.all)
-            self.restart(node.name, pace=node.machine.pace)
 
     def _refusal(self, dialer: bytes, listener: bytes) -> str:
         """Why a node does not let another one in, by the rules of net/security.py; "" where it does."""
@@ -363,8 +331,13 @@ class SimSwarm:
         return "" if any(key in admitted for key in keys) else "it has no key of the swarm that counts"
 
     def _end(self, node: SimNode) -> None:
-        if self.nodes[node.name] is node:  # it has not been restarted meanwhile
-            self.network.crash(node.key)
+        """End a node's process. After the owner's rollback, start it from the newest checkpoint that is left."""
+        if self.nodes[node.name] is not node:  # it has been restarted meanwhile
+            return
+        self.network.crash(node.key)
+        if node.engine.finished == ROLLED_BACK:
+            node.disk.go_back(node.node.commands.all)
+            self.restart(node.name, pace=node.machine.pace)
 
     def _tick(self, node: SimNode) -> None:
         if self.world.now() < node.wakes_at:
@@ -381,8 +354,8 @@ class SimSwarm:
     def _resume(self, node: SimNode) -> None:
         node.paused = False
         backlog, node.backlog = node.backlog, []
-        for act, given in backlog:
-            self._on(node, act, *given)
+        for act in backlog:
+            self._on(node, act)
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:

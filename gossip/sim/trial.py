@@ -76,7 +76,7 @@ class _Trial:
         self._seed = seed
         self._rng = rng = random.Random(f"trial {seed}")
         self._audit = ExchangeAudit()
-        self._names: dict[bytes, str] = {}
+        self._names = self._audit.names
         self._data, self._model = quadratic_data(CLASSES), Quadratic(DIM, CLASSES)
         self._spec = TrainSpec(batch=BATCH, learning_rate=0.002, warmup=0.0, momentum=rng.choice([0.0, 0.9]))
         self._trainers: dict[str, Trainer] = {}
@@ -85,7 +85,7 @@ class _Trial:
             batch=BATCH,
             every_steps=EVERY_STEPS,
             blocks=rng.choice([0.25, 0.5, 1.0]),
-            fragments=self._trainer("", 0).replica.fragments,
+            fragments=self._trainer(0).replica.fragments,
             average_momentum="auto",
             momentum=self._spec.shared_momentum,
             checkpoint_every_s=2.0,
@@ -95,7 +95,6 @@ class _Trial:
         # (observer, its incarnation, peer) -> the peer's incarnation when the observer declared it dead
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
         self._capped: dict[str, None] = {}
-        self._unreachable: dict[str, None] = {}
         self._faults: Counter[str] = Counter()
 
     def play(self) -> Report:
@@ -139,7 +138,6 @@ class _Trial:
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
         if there and (router := ROUTERS.router(rng)) != Router.NONE:
             swarm.network.routers.put(key, router)
-            self._unreachable[name] = None
         cap = {"upload_bytes_per_s": CAP_BYTES_PER_S} if rng.random() < 0.25 else {}
         pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=DIM // 2, **cap)
         seeds = tuple(rng.sample(there, min(2, len(there))))
@@ -153,12 +151,10 @@ class _Trial:
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
     def _workers(self, machine: Machine) -> AuditedWorkers:
-        number = int(machine.name[1:])
-        trainer = self._trainers[machine.name] = self._trainer(machine.name, number)
-        world = self._swarm.world
-        return AuditedWorkers(world, machine, trainer, EVERY_STEPS, self._audit, self._names)
+        trainer = self._trainers[machine.name] = self._trainer(int(machine.name[1:]))
+        return AuditedWorkers(self._swarm.world, machine, trainer, EVERY_STEPS, self._audit)
 
-    def _trainer(self, name: str, number: int) -> Trainer:
+    def _trainer(self, number: int) -> Trainer:
         mine = np.flatnonzero(self._data.train_labels % CLASSES == number % CLASSES)
         return Trainer(self._spec, 1, self._model, self._data, mine, order_seed=number)
 
@@ -172,7 +168,7 @@ class _Trial:
         kind = rng.choice(KINDS)
         if kind in ("kill", "stop") and len(awake) > 2:
             victim = rng.choice(awake)
-            others = [node for node in swarm.alive() if node.name not in (victim, *self._unreachable)]
+            others = [node for node in swarm.reachable() if node.name != victim]
             if any(node.node.phase == Phase.TRAINING for node in others):
                 getattr(swarm, kind)(victim)  # one that trains and can be dialed must be left, or nobody could join
         elif kind == "join" and awake:
@@ -187,9 +183,7 @@ class _Trial:
         elif kind in ("cut", "one way") and len(awake) > 1:
             rng.shuffle(awake)
             border = rng.randint(1, len(awake) - 1)
-            for a in awake[:border]:
-                for b in awake[border:]:
-                    swarm.network.cut(swarm.key_of(a), swarm.key_of(b), one_way=kind == "one way")
+            swarm.cut(awake[:border], awake[border:], one_way=kind == "one way")
         elif kind == "heal":
             swarm.network.heal()
         elif kind == "network":

@@ -6,21 +6,19 @@ one follows every step; a live loop whose steps are short makes fewer. A node th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
-from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
-from gossip.sim.workloads import Learnt
+from gossip.sim.workers import StagedWorkers
+from gossip.sim.workloads import Learnt, Workload
 from gossip.sim.world import World
 from gossip.spec.sections import ExchangeSpec
-from gossip.training.effect_stages import EffectStages, ends_here
-from gossip.training.loss_watch import Finding
 
 
 class UserLoop(NamedTuple):
@@ -32,7 +30,7 @@ class UserLoop(NamedTuple):
     accuracy: Callable[[], float]
 
 
-class UserLoops:
+class UserLoops(Workload):
     """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`."""
 
     def __init__(self, loop_of: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY) -> None:
@@ -53,23 +51,18 @@ class UserLoops:
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         return self._workers.pop(machine.name).end()
 
-    def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
-        return iter(())
 
-
-class LoopWorkers:
+class LoopWorkers(StagedWorkers):
     """Plays the user's thread and the trainer's on one core: the CPU time of exchanges delays the next step."""
 
     def __init__(self, world: World, machine: Machine, trainer: ExternalTrainer, loop: UserLoop) -> None:
-        self._world, self._machine, self._trainer, self._loop = world, machine, trainer, loop
-        self._work = EffectStages(trainer, machine.ledger.record_gain)
+        super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
+        self._trainer, self._loop = trainer, loop
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
-        trainer.period, trainer.sync.is_alone = first_period(ExchangeSpec().every_steps_first), False
-        self._generation = 0  # counts starts and stops: a step scheduled before the last one is ignored
-        self._owed_s = self._ready_at = 0.0
+        trainer.sync.is_alone = False
 
     def submit(self, effect: ev.Effect) -> None:
-        trainer, pace = self._trainer, self._machine.pace
+        trainer, pace = self._trainer, self._pace
         if isinstance(effect, ev.StartTraining):
             self._generation += 1
             trainer.begin(effect.ramp_steps)
@@ -81,14 +74,7 @@ class LoopWorkers:
                 trainer.sync.sync_now()  # else `pause` might wait for one
             self._answer(trainer.pause(), 0.0)
         else:
-            value, takes_s = None, pace.takes_s(effect)
-            if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
-                trainer.exchange_cpu.trainer_s += takes_s
-                self._owed_s += pace.charged * takes_s
-            for stage in self._work.chain(effect):
-                if ends_here(value := stage.work(value)):
-                    self._answer(value, takes_s)
-                    break
+            self._run_stages(effect, delays_step=True)
 
     def end(self) -> Learnt:
         """Leave, as at the end of a `with` block, and evaluate the model."""
@@ -98,21 +84,16 @@ class LoopWorkers:
         if not replica.is_finite():
             return Learnt(steps, steps)
         self._trainer.sync.sync_now(takes_x=True)
-        failed_share = replica.mixer.statistics().failed_share_recent
-        return Learnt(steps, steps, self._loop.accuracy(), x=replica.x, failed_share=failed_share)
-
-    def _answer(self, value: ev.Input, takes_s: float) -> None:
-        self._ready_at = max(self._world.now() + takes_s, self._ready_at + 1e-9)  # answers keep their order
-        self._world.after(self._ready_at - self._world.now(), self._machine.deliver, value)
+        return Learnt(steps, steps, self._loop.accuracy(), x=replica.x, failed_share=replica.failed_share)
 
     def _step(self, generation: int) -> None:
         if generation != self._generation:
             return
         self._loop.step()
         if not self._trainer.sync.mirror.is_finite:
-            self._machine.deliver(ev.TrainingFailed(self._trainer.steps, self._trainer.loss))
+            self._deliver(ev.TrainingFailed(self._trainer.steps, self._trainer.loss))
             return
         if (report := self._trainer.poll()) is not None:
-            self._machine.deliver(report)
-        takes_s, self._owed_s = self._machine.pace.step_s + self._owed_s, 0.0
+            self._deliver(report)
+        takes_s, self._owed_s = self._pace.step_s + self._owed_s, 0.0
         self._world.after(takes_s, self._step, generation)

@@ -14,32 +14,52 @@ from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
 from gossip.training.effect_stages import EffectStages, ends_here
+from gossip.training.interface import AnyTrainer
 from gossip.training.trainer import Trainer
 
 
-class InlineWorkers:
+class StagedWorkers:
     """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
+
+    def __init__(self, world: World, machine: Machine, trainer: AnyTrainer, every_steps: int) -> None:
+        self._world, self._pace, self._deliver = world, machine.pace, machine.deliver
+        self._work, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
+        trainer.period = first_period(every_steps)
+        self._generation = 0  # counts starts and stops: a step scheduled before the last one is ignored
+        self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
+        self._ready_at = 0.0
+
+    def _run_stages(self, effect: ev.Effect, *, delays_step: bool) -> None:
+        value, takes_s = None, self._pace.takes_s(effect)
+        if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
+            self._cpu.trainer_s += takes_s
+            self._owed_s += self._pace.charged * takes_s if delays_step else 0.0
+        for stage in self._work.chain(effect):
+            if ends_here(value := stage.work(value)):
+                self._answer(value, takes_s)
+                return
+
+    def _answer(self, value: ev.Input, takes_s: float) -> None:
+        # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.
+        self._ready_at = max(self._world.now() + takes_s, self._ready_at + 1e-9)
+        self._world.after(self._ready_at - self._world.now(), self._deliver, value)
+
+
+class InlineWorkers(StagedWorkers):
+    """Makes the steps of the built-in trainer."""
 
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int) -> None:
         """Restores the trainer from the machine's disk, if that holds a state."""
-        self._world = world
-        self._trainer = trainer
-        self._disk = machine.disk
-        if self._disk.state is not None:
-            trainer.restore(self._disk.state)
-        self._work = EffectStages(trainer, machine.ledger.record_gain)
-        trainer.period = first_period(every_steps)
-        self._pace = machine.pace
-        self._deliver = machine.deliver
+        if machine.disk.state is not None:
+            trainer.restore(machine.disk.state)
+        super().__init__(world, machine, trainer, every_steps)
+        self._trainer, self._disk = trainer, machine.disk
         self._waiting: list[ev.Effect] = []  # to be done at the end of the current step
         self._is_stepping = False
-        self._generation = 0  # counts starts and stops: a step scheduled before the last one is ignored
         self._losses = 0.0
         self._steps = 0  # since the last report
         self._stepped_s = 0.0  # how long the steps since the last report took
-        self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._initial_batch = trainer.batch
-        self._ready_at = 0.0
         self._idle_until = 0.0  # `train.steps_per_s` delays the next step until then
 
     def submit(self, effect: ev.Effect) -> None:
@@ -66,17 +86,8 @@ class InlineWorkers:
     def _do(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.SaveCheckpoint):
             self._save(effect.notes, self._pace.exchange_s)
-            return
-        takes_s = self._pace.takes_s(effect)
-        if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
-            self._trainer.exchange_cpu.trainer_s += takes_s
-            self._owed_s += self._pace.charged * takes_s if self._is_stepping else 0.0
-        value = None
-        for stage in self._work.chain(effect):
-            value = stage.work(value)
-            if ends_here(value):
-                self._answer(value, takes_s)
-                return
+        else:
+            self._run_stages(effect, delays_step=self._is_stepping)
 
     def _save(self, notes: dict[str, Any], takes_s: float) -> None:
         """Put the trainer's present state on the simulated disk. takes_s: how long that takes in virtual time."""
@@ -92,11 +103,6 @@ class InlineWorkers:
     def _step_s(self) -> float:
         """A step's duration is modelled for the batch the trainer began with."""
         return self._pace.step_s * self._trainer.batch / self._initial_batch
-
-    def _answer(self, value: ev.Input, takes_s: float) -> None:
-        # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.
-        self._ready_at = max(self._world.now() + takes_s, self._ready_at + 1e-9)
-        self._world.after(self._ready_at - self._world.now(), self._deliver, value)
 
     def _schedule_step(self, generation: int) -> None:
         busy_s, self._owed_s = self._step_s + self._owed_s, 0.0

@@ -70,9 +70,10 @@ class Workload(Protocol):
 
     def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
         """What is wrong with this node's training, as far as that is new. event: what the node has just reported."""
+        return iter(())
 
 
-class Training:
+class Training(Workload):
     """Training with the shipped trainer, on any model."""
 
     def __init__(
@@ -92,7 +93,7 @@ class Training:
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
-        return self._workers(world, machine, trainer, self._experiment.exchange.every_steps_first)
+        return InlineWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first)
 
     def new_trainer(self, machine: Machine, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
         """The trainer of one node, whose result `end` returns. dataset: ours, or one with other labels."""
@@ -100,15 +101,11 @@ class Training:
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
-    def _workers(self, world: World, machine: Machine, trainer: Trainer, every_steps: int) -> Workers:
-        return InlineWorkers(world, machine, trainer, every_steps)
-
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         trainer = self._trainers.pop(machine.name)
-        mixed = trainer.replica.mixer.statistics()
-        share = mixed.failed_share_recent
-        self.exchanges += mixed.applied
-        self.one_sided += mixed.applied_in_part + trainer.policy.trust.reverted_late
+        mixer, share = trainer.replica.mixer, trainer.replica.failed_share
+        self.exchanges += mixer.counts.applied
+        self.one_sided += mixer.applied_in_part + trainer.policy.trust.reverted_late
         if not (trainer.steps or is_given) or not trainer.replica.is_finite():
             return Learnt(trainer.steps, trainer.samples, failed_share=share)
         found = trainer.evaluate(full=on_all_samples)
@@ -140,6 +137,10 @@ class StandIn(Training):
     """Training on a quadratic loss of a few blocks, which stand for all parameters of the experiment's model."""
 
     def __init__(self, experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> None:
+        """Takes the experiment's shards, rates and message sizes."""
+        train = msgspec.structs.replace(experiment.train, augment=())
+        data = msgspec.structs.replace(experiment.data, sample="")  # of a data set that is not loaded
+        experiment = msgspec.structs.replace(experiment, train=train, data=data)
         classes = len(experiment.recipe.classes)
         parameters = sum(layer.parameters for layer in experiment.layers)
         super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes), policy)
@@ -148,13 +149,14 @@ class StandIn(Training):
         if not self._is_whole:
             self.parameters, self.fragments = parameters, fragment_count(self._blocks)
 
-    def _workers(self, world: World, machine: Machine, trainer: Trainer, every_steps: int) -> Workers:
+    def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         if self._is_whole:
-            return super()._workers(world, machine, trainer, every_steps)
-        return StandInWorkers(world, machine, trainer, every_steps, self._blocks)
+            return super().workers(world, machine, shard, order_seed)
+        trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
+        return StandInWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first, self._blocks)
 
 
-class Talking:
+class Talking(Workload):
     """No training and no arrays, only durations and message sizes."""
 
     def __init__(self, experiment: Experiment) -> None:
@@ -169,25 +171,15 @@ class Talking:
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         return Learnt(machine.disk.steps, machine.disk.samples)
 
-    def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
-        return iter(())
-
 
 def _real(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     return Training(experiment, model_of(experiment), dataset, policy)
 
 
-def _quadratic(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
-    """A quadratic loss, with the experiment's shards, rates and message sizes."""
-    train = msgspec.structs.replace(experiment.train, augment=())
-    data = msgspec.structs.replace(experiment.data, sample="")  # of a data set that is not loaded
-    return StandIn(msgspec.structs.replace(experiment, train=train, data=data), policy)
-
-
 # Each takes an experiment and, optionally, the config of the exchange policy.
 WORKLOADS: dict[str, Callable[..., Workload]] = {
     "real": _real,
-    "quadratic": _quadratic,
+    "quadratic": StandIn,
     "none": lambda experiment, policy=DEFAULT_POLICY: Talking(experiment),
 }

@@ -136,7 +136,7 @@ def test_a_block_in_flight_comes_back_when_it_is_given_up() -> None:
     request = i.offer()
     assert request is not None
     assert i.offer() is None
-    assert i.mixer.statistics().blocks_in_flight == BLOCKS
+    assert np.count_nonzero(i.mixer.in_flight) == BLOCKS
     i.mixer.give_up(request.blocks)
     assert i.offer() is not None
     with pytest.raises(InvariantError, match="not in flight"):
@@ -157,7 +157,7 @@ def test_a_late_answer_still_counts() -> None:
     assert again is not None
     i.apply(late, answer, was_given_up=True)
     assert np.abs(i.x.astype(np.float64) + j.x - total).max() <= 1e-5
-    assert i.mixer.statistics().blocks_in_flight == BLOCKS, "those of the newer offer"
+    assert np.count_nonzero(i.mixer.in_flight) == BLOCKS, "those of the newer offer"
 
 
 def test_an_answer_to_another_request_is_our_own_bug() -> None:
@@ -221,7 +221,7 @@ def test_a_state_taken_in_the_middle_of_a_survey_begins_it_anew(monkeypatch: pyt
     assert fragment is not None
     node.mixer.load_fragment(node.x, None, fragment)
     node.exchange_with(donor, 0.25)
-    assert node.mixer.statistics().range_median > 0
+    assert node.mixer.counters()["range_median"] > 0
 
 
 def test_blocks_mixed_after_the_count_was_saved_are_offered_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +247,8 @@ def test_warming_up_leaves_nothing_behind() -> None:
     i.apply(request, j.respond(request)[0])
     assert np.array_equal(i.x, same_i.x)
     assert np.array_equal(j.x, same_j.x)
-    assert i.mixer.statistics() == same_i.mixer.statistics()
+    assert i.mixer.counters() == same_i.mixer.counters()
+    assert np.array_equal(i.mixer.in_flight, same_i.mixer.in_flight)
 
 
 def test_a_joiner_takes_state_and_ranges_from_a_donor() -> None:
@@ -265,7 +266,7 @@ def test_a_joiner_takes_state_and_ranges_from_a_donor() -> None:
     assert newcomer.mixer.ranges == pytest.approx(i.mixer.ranges, rel=0.1)
     for _ in range(8):
         i.exchange_with(newcomer)
-    assert i.mixer.statistics().failed_share_recent < 0.8
+    assert i.mixer.statistics().failed_share < 0.8
     assert np.linalg.norm(i.x - newcomer.x) < 0.01 * np.linalg.norm(i.x)
 
 
@@ -377,10 +378,10 @@ def test_the_statistics_add_up() -> None:
     per_node = [node.mixer.statistics() for node in swarm.nodes]
     assert sum(s.offers for s in per_node) == sum(s.answers for s in per_node) == sum(s.applied for s in per_node)
     assert sum(s.blocks_mixed + s.blocks_failed for s in per_node) == 2 * 80 * BLOCKS // 2, "seen by both"
-    for statistics in per_node:
-        assert statistics.blocks_in_flight == 0
-        assert 0 <= statistics.failed_share_recent < 1
-        assert statistics.range_median > RANGES[1]
+    for node in swarm.nodes:
+        assert not node.mixer.in_flight.any()
+        assert 0 <= node.mixer.counts.failed_share < 1
+        assert node.mixer.counters()["range_median"] > RANGES[1]
 
 
 def test_who_comes_late_to_the_last_exchanges_is_still_read() -> None:

@@ -199,7 +199,7 @@ def test_an_offerer_that_cuts_its_update_changes_the_sum() -> None:
     ours.apply(x, offer.offered, theirs.respond(y, offer)[0], peer=BAD)
     cancels, stays = (np.abs(left) < 1e-6 for left in (x - x_before + y - y_before, x - x_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
-    assert ours.statistics().applied_in_part == 1
+    assert ours.applied_in_part == 1
 
 
 @pytest.mark.parametrize(("way", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["an aim of its own", "unusual data"])
