@@ -245,10 +245,9 @@ def _alone_in(folder: Path) -> Iterator[None]:
             except BlockingIOError:
                 print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
                 is_alone = lock_file(descriptor, wait=True)
-            for left in (
-                folder.glob(f"{UNFINISHED}*") if is_alone else ()
-            ):  # by a process of this machine that was killed
-                shutil.rmtree(left, ignore_errors=True)
+            if is_alone:
+                for left in folder.glob(f"{UNFINISHED}*"):  # by a process of this machine that was killed
+                    shutil.rmtree(left, ignore_errors=True)
         yield
 
 

@@ -113,6 +113,7 @@ class BackgroundNode:
         self.folder: Path | None = None
         self.is_over = False  # the run is: its steps are done, or its owner has stopped it
         self.ends_by_download = False  # once it is: the node begins no exchanges, and stays until `end_run`
+        self.notify = options.on_notice  # shows a line to the user
         self.has_ended = threading.Event()
         self._trainer, self._experiment, self._options = trainer, experiment, options
         self._frozen = trainer.model.frozen
@@ -144,9 +145,9 @@ class BackgroundNode:
         """The model is not finite: leave, and send nobody any of it."""
         self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
 
-    def refresh(self, patience_s: float = ANSWER_S) -> None:
+    def refresh(self) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
-        self._call(lambda engine: self._publish(engine.node), patience_s)
+        self._call(lambda engine: self._publish(engine.node))
 
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
@@ -170,10 +171,6 @@ class BackgroundNode:
             self._publish(engine.node)
 
         self._call(count)
-
-    def notify(self, notice: str) -> None:
-        """Show a line to the user."""
-        self._options.on_notice(notice)
 
     def end_run(self) -> bool:
         """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
@@ -270,9 +267,7 @@ class BackgroundNode:
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
             if result.get("cut_off_from") and engine.finished != RESTARTS:
-                self._options.on_notice(
-                    "this member has ended cut off from the others, so its model is not the swarm's"
-                )
+                self.notify("this member has ended cut off from the others, so its model is not the swarm's")
             live.folder.note(result=result)
 
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:

@@ -58,17 +58,14 @@ class StreamedTrainer(LoopTrainer):
     """`handover` exists from `open` on."""
 
     replica: StreamedReplica
+    is_finite = True
 
-    def __init__(self, device: DeviceModel, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> None:
-        self.device = device
-        super().__init__(model, _Steps(steps, self._update_model), StreamedReplica(device, seed, policy))
+    def __init__(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> None:
+        self.device: DeviceModel = model.device
+        super().__init__(model, _Steps(steps, self._update_model), StreamedReplica(self.device, seed, policy))
         self._download: Bodies | None = None  # the swarm's model, until the user's thread has taken it
         self._donors: list[bytes] = []  # of that download once they are compared, the best first
-        self._ruled_at, self._is_finite = steps, True
-
-    @property
-    def is_finite(self) -> bool:
-        return self._is_finite
+        self._ruled_at = steps
 
     def open(self, folder: Path, on_part: OnPart) -> tuple[Stages, dict[str, Any]]:
         self.handover = Handover(self.device, folder, self.model.frozen.layout, self.replica)
@@ -79,8 +76,8 @@ class StreamedTrainer(LoopTrainer):
             if (steps := self.steps - self._ruled_at) and not self.replica.is_held:
                 self._ruled_at += steps
                 sample = self.device.read(self.replica.sample).ravel()
-                self._is_finite = self._is_finite and is_finite(sample)
-                if self._is_finite:
+                self.is_finite = self.is_finite and is_finite(sample)
+                if self.is_finite:
                     self.policy.on_steps(sample, steps, self.sync.progress_at(self.steps))
         return super().poll()
 

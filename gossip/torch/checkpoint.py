@@ -117,8 +117,7 @@ def _numpy_is_allowed() -> AbstractContextManager[Any]:
     if not hasattr(torch.serialization, "safe_globals"):
         return contextlib.nullcontext()
     found: list[Any] = [np.ndarray, np.dtype, *{type(np.dtype(kind)) for kind in "?bBhHiIlLqQefd"}]
-    for made in np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]:
-        found.append(made)
+    found += [np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
     return torch.serialization.safe_globals(found)
 
 

@@ -6,6 +6,7 @@ import functools
 import hashlib
 import operator
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -270,11 +271,8 @@ def _shortened(names: Sequence[str]) -> Sequence[str]:
     """The names; of a model with thousands, like layers counted together, and a digest that knows their order."""
     if sum(map(len, names)) <= NAMES_BYTES_MAX:
         return names
-    alike: dict[str, int] = {}
-    for name in names:
-        path, _, shape = name.rpartition(" ")
-        key = f"{re.sub(r'[0-9]+', '#', path)} {shape}"
-        alike[key] = alike.get(key, 0) + 1
+    parts = (name.rpartition(" ") for name in names)
+    alike = Counter(f"{re.sub(r'[0-9]+', '#', path)} {shape}" for path, _, shape in parts)
     order = hashlib.sha256("\n".join(names).encode()).hexdigest()[:16]
     return [*(f"{count} of {name}" for name, count in alike.items()), f"tensors in the order {order}"]
 

@@ -74,7 +74,7 @@ class Privacy:
     def is_spent(self) -> bool:
         return self.planned is not None and self.spent >= self.planned
 
-    def begin(self, folder: Path, steps: int, say: Callable[[str], None], on_batch: Callable[[], None]) -> ExitStack:
+    def begin(self, folder: Path, steps: int, say: Callable[[str], object], on_batch: Callable[[], None]) -> ExitStack:
         """Watch the steps until the returned stack is closed. steps: made before, in case the folder was lost."""
         self._file, self._say, self._on_batch = folder.absolute() / SPENT, say, on_batch
         self._spent = dict.fromkeys(self._spent, self._file.stat().st_size if self._file.exists() else steps)

@@ -75,11 +75,7 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
         return lambda: None
     before = batches.sampler
     batches.sampler = MembersShare(before, sampler(dataset))
-
-    def undo() -> None:
-        batches.sampler = before
-
-    return undo
+    return lambda: setattr(batches, "sampler", before)
 
 
 def is_shuffled(loader: Any) -> bool:

@@ -137,9 +137,8 @@ class Swarm(LoopMember):
     def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
         if model.device is None:
             return super()._new_trainer(model, seed, steps, policy)
-        if not model.is_streamed:
-            return CopiedTrainer(model, seed, steps, policy)
-        return StreamedTrainer(model.device, model, seed, steps, policy)
+        kind = StreamedTrainer if model.is_streamed else CopiedTrainer
+        return kind(model, seed, steps, policy)
 
     @property
     def is_over(self) -> bool:
