@@ -9,43 +9,30 @@ from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX
 from gossip.protocol.members.probes import PROBES_MAX
 from gossip.protocol.newcomers.donating import JOINERS_MAX, SERVING_MAX
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.commands import REGISTER_OF
-
-RULES = (
-    "a node is no member of its own table",
-    "a node has no link to itself",
-    "the member table is bounded",
-    "links are bounded",
-    "probes are bounded",
-    "open exchanges are bounded",
-    "late exchanges are bounded",
-    "offers in work are bounded",
-    "fragments in work are bounded",
-    "the owner's registers are few",
-    "joiners served at once are bounded",
-    "progress is a share",
-    "our own incarnation is ours",
-)
+from gossip.protocol.run_state.commands import REGISTER_OF, ROLLBACK
 
 
 def check(node: Node) -> None:
     """Raises InvariantError with the name of a broken rule. Changes nothing."""
     me = node.settings.key
     counts = node.exchanges.counts()
-    holds = (
-        me not in node.membership.members,
-        me not in node.links.up,
-        len(node.membership.members) <= MEMBERS_KNOWN_MAX,
-        len(node.links.up) <= LINKS_HARD_MAX,
-        node.membership.probes <= PROBES_MAX,
-        counts.open <= OPEN_MAX,
-        counts.late <= LATE_MAX + OPEN_MAX,
-        counts.answering <= ANSWERING_MAX,
-        node.donor.serving <= SERVING_MAX,
-        node.commands.held <= len(REGISTER_OF) + len(node.membership.banned) + node.commands.rollbacks,
-        len(node.donor.joiners) <= JOINERS_MAX,
-        0.0 <= node.progress.fraction <= 1.0,
-        node.membership.incarnation >= node.settings.incarnation,
-    )
-    if not all(holds):
-        raise InvariantError(f"broken: {RULES[holds.index(False)]} (node {me.hex()[:8]}, {counts})")
+    commands = node.commands.all
+    registers = len(REGISTER_OF) + len(node.membership.banned) + sum(each.name == ROLLBACK for each in commands)
+    rules = {
+        "a node is no member of its own table": me not in node.membership.members,
+        "a node has no link to itself": me not in node.links.up,
+        "the member table is bounded": len(node.membership.members) <= MEMBERS_KNOWN_MAX,
+        "links are bounded": len(node.links.up) <= LINKS_HARD_MAX,
+        "probes are bounded": node.membership.probes <= PROBES_MAX,
+        "open exchanges are bounded": counts.open <= OPEN_MAX,
+        "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
+        "offers in work are bounded": counts.answering <= ANSWERING_MAX,
+        "fragments in work are bounded": len(node.donor.serving) <= SERVING_MAX,
+        "the owner's registers are few": len(commands) <= registers,
+        "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,
+        "progress is a share": 0.0 <= node.progress.fraction <= 1.0,
+        "our own incarnation is ours": node.membership.incarnation >= node.settings.incarnation,
+    }
+    if not all(rules.values()):
+        broken = next(rule for rule, holds in rules.items() if not holds)
+        raise InvariantError(f"broken: {broken} (node {me.hex()[:8]}, {counts})")

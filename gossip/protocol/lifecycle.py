@@ -7,8 +7,8 @@ fragments this module gets only the inputs that bear on that.
 
 from __future__ import annotations
 
-import math
 import random
+from dataclasses import dataclass
 
 from gossip.protocol.being_alone import BeingAlone
 from gossip.protocol.connections.links import Links
@@ -18,6 +18,7 @@ from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
+from gossip.protocol.members.member import TRAINED
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.joining import ENDED_FIRST, Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
@@ -36,43 +37,34 @@ LAST_COMMON = "the saved model is the last one that this node had in common with
 RAMP_STEPS = 16  # steps over which a newcomer's learning rate ramps up: Adam's moments do not come with its state
 
 
+@dataclass
 class Lifecycle:
     """The phase of one node, JOINING until it holds a state. Call `start` first, then a method for each input."""
 
-    def __init__(
-        self,
-        settings: NodeSettings,
-        done: ev.StepsDone,
-        membership: Membership,
-        links: Links,
-        progress: RunProgress,
-        commands: Commands,
-        saving: CheckpointTiming,
-        rng: random.Random,
-    ) -> None:
-        """done: steps and samples from before a restart."""
+    settings: NodeSettings
+    done: ev.StepsDone  # the trainer's last report; at first the steps and samples from before a restart
+    membership: Membership
+    links: Links
+    progress: RunProgress
+    commands: Commands
+    saving: CheckpointTiming
+    rng: random.Random
+
+    def __post_init__(self) -> None:
+        settings, membership = self.settings, self.membership
         self.phase = Phase.JOINING
-        self.done = done  # the trainer's last report
         self.source = Source.OWN
         if settings.seeds:
             has_own = settings.resumed is not None and settings.resumed.has_state
             self.source = Source.UNDECIDED if has_own else Source.SWARM
-        self._settings = settings
-        self._membership = membership
-        self._links = links
-        self._progress = progress
-        self._commands = commands
-        self._saving = saving
-        self._rng = rng
         self.joiner = self._new_joiner()
-        self.resuming = Resuming(progress)
+        self.resuming = Resuming(self.progress)
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         self.alone = BeingAlone(settings, membership)
         self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
-        self._settles_since = math.inf
         self.evaluation_budget = EvaluationBudget()
         self._has_told_cooldown = False
         self._has_trained = False
@@ -91,12 +83,12 @@ class Lifecycle:
         """Has the swarm's state arrived whole, now or before a restart? It is worth saving even if we made no step."""
         if self.source == Source.SWARM:
             return self.joiner.is_done
-        return self._settings.resumed is not None and bool(self._settings.resumed.notes)
+        return self.settings.resumed is not None and bool(self.settings.resumed.notes)
 
     @property
     def is_trained(self) -> bool:
         """Can this node exchange, and give its state to newcomers?"""
-        return self.phase in (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
+        return self.phase in TRAINED
 
     def next_deadline(self) -> float:
         return min(
@@ -110,12 +102,12 @@ class Lifecycle:
 
     def start(self, now: float) -> list[ev.Effect]:
         """Train at once if there are no seeds. Otherwise they are being dialed, and the node waits for them."""
-        if self._settings.resumed:
-            self.resuming.begin(self._settings.seeds, now)
+        if self.settings.resumed:
+            self.resuming.begin(self.settings.seeds, now)
         return self._start_training(now, ramp_steps=0) if self.source == Source.OWN else []
 
     def on_link_up(self, peer: bytes, now: float) -> list[ev.Effect]:
-        effects = self.joiner.on_link_up(peer, now, self._links.up)
+        effects = self.joiner.on_link_up(peer, now, self.links.up)
         return effects + [ev.Send(peer, MembersRequest())] * (self.resuming.is_open and self.source != Source.SWARM)
 
     def on_link_refused(self, peer: bytes, address: str, code: str, now: float) -> list[ev.Effect]:
@@ -126,7 +118,7 @@ class Lifecycle:
     def on_members(self, peer: bytes, now: float) -> list[ev.Effect]:
         """`peer` has sent its member list."""
         self.resuming.on_members(peer)
-        return self.joiner.on_members(now, self._links.up) + self._choose_source(now)
+        return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
     def on_news(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
         """A message came: take the swarm's state if it proves to be far ahead. reading: our clock before that."""
@@ -134,7 +126,7 @@ class Lifecycle:
         return self._download_state(now) if is_under_way and self.resuming.is_overtaken(reading) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
-        effects = self.joiner.on_compared(event, now, self._links.up)
+        effects = self.joiner.on_compared(event, now, self.links.up)
         if not effects or not self.joiner.is_done:  # no effects: requested by an earlier Joiner
             return effects
         return effects + self._start_training(now, RAMP_STEPS)
@@ -152,19 +144,19 @@ class Lifecycle:
         """Download the swarm's state as a newcomer does. Our own is kept until that is complete."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        reading = self._progress.told() or self._progress.reading
-        note = ev.Emit("far_behind", {"step": self.done.steps, "progress": round(self._progress.share(reading), 4)})
-        return [note, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self._links.up)]
+        reading = self.progress.clock.told() or self.progress.reading
+        note = ev.Emit("far_behind", {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
+        return [note, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
         """Stop training, exchanging, giving and saving our state until the new one is here."""
         if not self.is_trained:
             return []
         self._has_trained = False
-        self._saving.suspend()
-        self._progress.pause(now)
+        self.saving.suspend()
+        self.progress.pause(now)
         self._enter(Phase.JOINING)
-        return [ev.StopTraining(), *self._membership.tell_now(self._links.up)]
+        return [ev.StopTraining(), *self.membership.tell_now(self.links.up)]
 
     def _keep_own_state(self, now: float) -> list[ev.Effect]:
         """No donor of the swarm's state is left: train on from our own."""
@@ -176,17 +168,17 @@ class Lifecycle:
 
     def _new_joiner(self) -> Joiner:
         """A download of all fragments if the state comes from members, else one that is done already."""
-        fragments = self._settings.fragments if self.source == Source.SWARM else 0
-        return Joiner(fragments, self._membership, self._rng, self._links.is_out_of_reach, self._settings.start_digests)
+        fragments = self.settings.fragments if self.source == Source.SWARM else 0
+        return Joiner(fragments, self.membership, self.rng, self.links.is_out_of_reach, self.settings.start_digests)
 
     # -- Training and pauses -------------------------------------------------------------------------
 
     def obey(self, now: float) -> list[ev.Effect]:
         """Apply the owner's commands: length of the run, learning rate, pause, resume, stop."""
-        commands, phase = self._commands, self.phase
+        commands, phase = self.commands, self.phase
         effects: list[ev.Effect] = []
         if commands.samples is not None:
-            self._progress.samples_total = commands.samples
+            self.progress.samples_total = commands.samples
         if commands.learning_rate is not None:
             effects.append(ev.SetLearningRate(commands.learning_rate))
         if phase not in (Phase.TRAINING, Phase.PAUSED):
@@ -197,13 +189,13 @@ class Lifecycle:
 
     def on_stall(self, seconds: float) -> None:
         """This process stood still for so long, until now."""
-        self._progress.on_stall(seconds)
+        self.progress.clock.on_stall(seconds)
         self.alone.on_stall(seconds)
 
     def check_links(self, now: float) -> list[ev.Effect]:
         """Find out whether this node is cut off from the others."""
         takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_others
-        return self.isolation.check(self._links.up, takes_part, now)
+        return self.isolation.check(self.links.up, takes_part, now)
 
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """All nodes that were started together with this one hold a state."""
@@ -214,29 +206,29 @@ class Lifecycle:
         before, self.done = self.done, event
         self.alone.on_steps(event)
         steps = max(1, event.steps - before.steps)
-        self._progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
+        self.progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
         if self.phase != Phase.TRAINING:
             return []
-        effects: list[ev.Effect] = [ev.SetProgress(self._progress.fraction, self._progress.while_s(event.step_s, now))]
-        is_due = self._progress.evaluation_is_due()
+        effects: list[ev.Effect] = [ev.SetProgress(self.progress.fraction, self.progress.while_s(event.step_s, now))]
+        is_due = self.progress.evaluation_is_due()
         if self.evaluation_budget.begins_one(is_due, now):
             effects.append(ev.Evaluate(full=False))
         if is_due:  # without our status the others would hear of our samples after the end of a short run
-            effects += self._membership.tell_status(self._links.up)
-        return effects + (self._settle(now) if self._progress.is_over else self._train_or_pause(now))
+            effects += self.membership.tell_status(self.links.up)
+        return effects + (self._settle(now) if self.progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:
         """The node holds a state: train, unless it waits for others or the owner has paused or stopped the run."""
         self._ramp_steps = ramp_steps
-        self._saving.begin(now)
-        self._progress.begin(self.done.samples, now)
-        self._progress.pause(now)
+        self.saving.begin(now)
+        self.progress.begin(self.done.samples, now)
+        self.progress.pause(now)
         self._enter(Phase.PAUSED)
         effects = self.obey(now)
         if self.phase != Phase.PAUSED:
             return effects
         if self._waits_for_others:
-            return [*effects, ev.Emit("ready", {}), *self._membership.tell_now(self._links.up)]
+            return [*effects, ev.Emit("ready", {}), *self.membership.tell_now(self.links.up)]
         return effects + self._report_pause()
 
     def _train_or_pause(self, now: float) -> list[ev.Effect]:
@@ -247,25 +239,25 @@ class Lifecycle:
         that paused then came too late for the final averaging.
         """
         if self.alone.have_others_ended or self._are_all_spent():
-            self._progress.follow_others(now)
+            self.progress.follow_others(now)
             return self._settle(now)
         if self.alone.must_wait:
             return self._wait_alone(now) if self.phase == Phase.TRAINING else []
-        has_to_wait = self._commands.is_paused or self._waits_for_others or self._is_spent
-        if has_to_wait or (self._settings.has_own_optimizer and self._progress.may_be_over):
+        has_to_wait = self.commands.is_paused or self._waits_for_others or self._is_spent
+        if has_to_wait or (self.settings.has_own_optimizer and self.progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
 
     def set_spent(self, is_spent: bool) -> None:
         """A member that may make no more steps pauses at its next tick, and only answers exchanges."""
         self._is_spent = is_spent
-        self._membership.set_status(is_spent=is_spent)
+        self.membership.set_status(is_spent=is_spent)
 
     def _are_all_spent(self) -> bool:
         """Are there others, and will none of us make another step? Then the run would never reach its length."""
-        if not self._is_spent or self._membership.cut_off_from:
+        if not self._is_spent or self.membership.cut_off_from:
             return False
-        others = [member.status.is_spent or has_ended(member) for member in self._membership.alive()]
+        others = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
         return bool(others) and all(others)
 
     def _wait_alone(self, now: float) -> list[ev.Effect]:
@@ -274,61 +266,61 @@ class Lifecycle:
 
     def _train(self, now: float) -> list[ev.Effect]:
         if self._waits_alone_since is not None:
-            self._progress.on_missed(now - self._waits_alone_since)
+            self.progress.clock.on_missed(now - self._waits_alone_since)
             self._waits_alone_since = None
-        self._progress.resume(now)
+        self.progress.resume(now)
         self._enter(Phase.TRAINING)
-        progress = self._progress.fraction
+        progress = self.progress.fraction
         note = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
         self._has_trained = True
-        if self._progress.is_over:  # the others are in phase SETTLING already
+        if self.progress.is_over:  # the others are in phase SETTLING already
             return [note, *self._settle(now)]
         # An estimate, until the trainer's first report (one period from now) tells how fast this node is.
-        per_step = self._progress.while_all_take(self._settings.batch)
+        per_step = self.progress.while_all_take(self.settings.batch)
         effects: list[ev.Effect] = [ev.SetProgress(progress, per_step), ev.StartTraining(self._ramp_steps), note]
         self._ramp_steps = 0  # no ramp after a pause: the optimizer's state is still there
-        return effects + self._membership.tell_now(self._links.up)
+        return effects + self.membership.tell_now(self.links.up)
 
     def _pause(self, now: float) -> list[ev.Effect]:
-        self._progress.pause(now)
+        self.progress.pause(now)
         self._enter(Phase.PAUSED)
         return [ev.StopTraining(), *self._report_pause()]
 
     def _report_pause(self) -> list[ev.Effect]:
         note = ev.Emit("paused", {"step": self.done.steps, "samples": self.done.samples})
-        return [note, *self._membership.tell_now(self._links.up)]
+        return [note, *self.membership.tell_now(self.links.up)]
 
     # -- The end -------------------------------------------------------------------------------------
 
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects = self.check_links(now)
         if has_run_ended := self.isolation.has_run_ended(now):
-            self._progress.follow_others(now)
+            self.progress.follow_others(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
-            effects += self._settle(now) if self._progress.is_over else self._train_or_pause(now)
+            effects += self._settle(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_waited_enough(now):
                 return effects + self.finish(OTHERS_LEFT + f"; {LAST_COMMON}" * self.alone.guards_model, now)
-        if self.phase == Phase.TRAINING and self._progress.is_cooling_down and not self._has_told_cooldown:
+        if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_told_cooldown:
             self._has_told_cooldown = True
-            left_s = (1.0 - self._progress.fraction) / self._progress.while_s(1.0, now)
+            left_s = (1.0 - self.progress.fraction) / self.progress.while_s(1.0, now)
             effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
-        hopeless = self.joiner.why_hopeless(self._progress, now, self._commands.is_stopped)
+        hopeless = self.joiner.why_hopeless(self.progress, now, self.commands.is_stopped)
         if has_run_ended and not self.has_state:
             hopeless = ENDED_FIRST
-        is_back = self._settings.resumed and not self.has_state
-        if is_back and (hopeless or self.resuming.is_left_alone(bool(self._links.up), now)):
+        is_back = self.settings.resumed and not self.has_state
+        if is_back and (hopeless or self.resuming.is_left_alone(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)
         return effects + self.finish(OLD_TICKET if self._has_old_ticket else hopeless, now) if hopeless else effects
 
     def on_settled(self, now: float) -> list[ev.Effect]:
         """The final averaging is complete. Where nodes hold out samples of their own, they test its model first."""
-        if self.alone.guards_model and self.alone.averaged_at < self._settles_since:
+        if self.alone.guards_model and self.alone.averaged_at < self.settling.began_at:
             why = f"{self._why_over()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
             return self.alone.keep_common_model() + self.finish(why, now)
-        if self._settings.holds_out_own and not self.final_evaluation.has_begun:
+        if self.settings.holds_out_own and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
         return self.finish(self._why_over(), now)
@@ -340,40 +332,39 @@ class Lifecycle:
     def finish(self, reason: str, now: float) -> list[ev.Effect]:
         """Leave the swarm, in whatever phase."""
         effects = [ev.StopTraining(), *self.alone.on_leaving(now)] if self.phase == Phase.TRAINING else []
-        self._progress.stop(now)
+        self.progress.stop(now)
         self._enter(Phase.DONE)
-        effects += self._membership.leave(self._links.up)
+        effects += self.membership.leave(self.links.up)
         return [*effects, ev.Emit("leaving", {"why": reason, "step": self.done.steps}), ev.Finish(reason)]
 
     @property
     def must_go_back(self) -> bool:
         """Does this node hold a state that a rollback undoes? Not where a user's own loop keeps the checkpoints."""
         has_any = self.has_state or bool(self.joiner.donors)
-        return has_any and self.phase != Phase.DONE and not self._settings.has_own_optimizer
+        return has_any and self.phase != Phase.DONE and not self.settings.has_own_optimizer
 
     def start_over(self, now: float) -> list[ev.Effect]:
         """End, to be started again at once from an earlier checkpoint. To others we are a newcomer until then."""
         effects: list[ev.Effect] = [ev.StopTraining()] if self.phase == Phase.TRAINING else []
-        self._progress.stop(now)
-        self._membership.set_status(
+        self.progress.stop(now)
+        self.membership.set_status(
             phase=Phase.JOINING, step=0, samples=0, samples_per_s=0.0, swarm_samples=0, run_s=0.0, wants_end=False
         )
-        effects += self._membership.tell_now(self._links.up)
+        effects += self.membership.tell_now(self.links.up)
         self.phase = Phase.DONE
         return [*effects, ev.Emit("rolled_back", {"step": self.done.steps}), ev.Finish(ROLLED_BACK)]
 
     def _settle(self, now: float) -> list[ev.Effect]:
-        self._progress.stop(now)
+        self.progress.stop(now)
         self._enter(Phase.SETTLING)
-        self._settles_since = now
         self.settling.begin(now, self.done.step_s)
         note = ev.Emit("settling", {"step": self.done.steps, "samples": self.done.samples, "why": self._why_over()})
-        return [ev.StopTraining(), note, *self._membership.tell_now(self._links.up)]
+        return [ev.StopTraining(), note, *self.membership.tell_now(self.links.up)]
 
     def _why_over(self) -> str:
-        return STOPPED if self._commands.is_stopped else f"{THE_RUN_IS_OVER}: {self._progress.end}"
+        return STOPPED if self.commands.is_stopped else f"{THE_RUN_IS_OVER}: {self.progress.end}"
 
     def _enter(self, phase: Phase) -> None:
         """Change the phase, and publish it with the exact counts: the swarm's clock relies on them."""
         self.phase = phase
-        self._membership.set_status(phase=phase, step=self.done.steps)
+        self.membership.set_status(phase=phase, step=self.done.steps)

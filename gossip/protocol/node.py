@@ -15,6 +15,7 @@ from typing import Any
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
+from gossip.protocol.ending.early_stopping import Measured
 from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
@@ -231,7 +232,7 @@ class Node:
         effects: list[ev.Effect] = []
         if self.links.is_surprise(event.peer):
             effects += self.membership.on_link_broken(event.peer, now, event.reason)
-        effects += self.membership.on_link_closed(event.peer)
+        self.membership.on_link_closed(event.peer)
         effects += self.links.on_link_down(event.peer, now, event.reason)
         effects += self.exchanges.on_link_down(event.peer) + self.life.check_links(now)
         self.greetings.on_link_down(event.peer)
@@ -272,7 +273,7 @@ class Node:
             case msg.MembersRequest():
                 return self.membership.on_members_request(peer, now)
             case msg.Parting():
-                return self.links.on_parting(peer)
+                self.links.on_parting(peer)
             case msg.Members(updates):
                 self.links.on_members(peer, updates, now)
                 return self._on_updates(peer, updates, now) + self.life.on_members(peer, now)
@@ -280,11 +281,9 @@ class Node:
                 return self.links.reachability.on_message(peer, message, now)
             case msg.NeighboursRequest() | msg.Neighbours() | msg.IntroductionRequest() | msg.Introduction():
                 return self.links.on_introduction(peer, message, now)
-            case msg.FragmentRequest(index, start, purpose):
+            case msg.FragmentRequest() as request:
                 in_debt = self.pacing.bucket.is_in_debt(now)
-                return self.donor.on_request(
-                    peer, index, self.life.is_trained, now, in_debt, start=start, purpose=purpose
-                )
+                return self.donor.on_request(peer, request, self.life.is_trained, now, in_debt)
             case msg.Command() as command:
                 return self._on_command(peer, command, now)
             case msg.SwarmKey() as key:
@@ -391,20 +390,15 @@ class Node:
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
             return []
-        begun = self._exchange(now)
-        return self.pacing.on_tried(begun, self.life.done.steps)
+        peer = self._choose_partner(now)
+        return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.life.done.steps)
 
-    def _exchange(self, now: float, *, is_last: bool = False) -> list[ev.Effect]:
-        """Begins an exchange with a random able peer. is_last: in the final averaging, with the whole model."""
-        able = [peer for peer in self.links.up if not self.exchanges.is_backing_off(peer, now)]
-        if is_last and self.life.settling.partner is not None:
-            able = [peer for peer in able if peer == self.life.settling.partner]
-        peer = self.partners.choose(able, self.exchanges.open_partners(), self.pacing.weight_of)
-        if peer is None:
-            return []
-        if is_last:
-            slots = min(OPEN_MAX, self.life.settling.exchanges)
-            return self.exchanges.begin(peer, 1.0, 0.0, now, slots=slots, bits=self._last_bits())
+    def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
+        """Returns a random able peer, or `only` if that one is able."""
+        able = [peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)]
+        return self.partners.choose(able, self.exchanges.open_partners(), self.pacing.weight_of)
+
+    def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pace, pacing = self.pacing.decision, self.pacing
         with_momentum = pacing.sends_moments(self.life.done) and self._has_like_optimizer(peer)
         share = pacing.share_with(peer)
@@ -414,14 +408,17 @@ class Node:
             peer, share, pacing.every_s, now, with_momentum, pace.slots, projections=(projects, projects_momentum)
         )
 
-    def _last_bits(self) -> int:
-        """Per parameter in the final averaging. A small model gets more where ranges may still be wide.
+    def _offer_whole_model(self, now: float) -> list[ev.Effect]:
+        """Begins an exchange of the final averaging. A small model gets more bits where ranges may still be wide.
 
         They are with non-IID data, and in a user's loop, whose learning rate need not fall.
         """
+        if (peer := self._choose_partner(now, only=self.life.settling.partner)) is None:
+            return []
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
         are_wide = self.life.done.is_non_iid or self.settings.has_own_optimizer
-        return FINE_BITS if are_wide and is_small else self.settings.last_bits
+        bits = FINE_BITS if are_wide and is_small else self.settings.last_bits
+        return self.exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, self.life.settling.exchanges), bits=bits)
 
     def _has_like_optimizer(self, peer: bytes) -> bool:
         """Does `peer` average the same of its optimizer as we do? Where members have their own, its status says so."""
@@ -439,16 +436,7 @@ class Node:
                 self.life.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
             self.rate_scale.on_answered(event.share, event.distance)
-        return self.exchanges.on_answer_ready(
-            event.peer,
-            event.exchange_id,
-            event.body,
-            event.blocks,
-            event.failed,
-            self.life.done.steps,
-            now,
-            event.momentum_mixed,
-        )
+        return self.exchanges.on_answer_ready(event, self.life.done.steps, now)
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
         if share := self.exchanges.share_of(event.exchange_id):
@@ -463,7 +451,7 @@ class Node:
                 self.life.settling.on_averaged(peer, now, has_answered=False)
             self.life.settling.on_read(peer, event.blocks, event.failed)
             self.life.settling.on_mixed(event.distance, event.blocks, event.failed)
-        effects = self.exchanges.on_mixed(event.exchange_id, event.blocks, event.failed, now, event.momentum_mixed)
+        effects = self.exchanges.on_mixed(event, now)
         return effects + self._count_work_of(peer, now) if event.failed < event.blocks else effects
 
     def _count_work_of(self, peer: bytes | None, now: float) -> list[ev.Effect]:
@@ -471,7 +459,7 @@ class Node:
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
             return []
-        is_last, per_s = self.phase == Phase.SETTLING, self.progress.possible_per_s
+        is_last, per_s = self.phase == Phase.SETTLING, self.progress.clock.possible_per_s
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
@@ -482,7 +470,7 @@ class Node:
             self.scores.on_evaluated(event.scores, is_last=is_last)
         accuracy = self.scores.accuracy()
         if event.common is not None:
-            self.progress.on_common_evaluation(*event.common, self.life.done.steps)
+            self.progress.early.on_evaluation(Measured(*event.common, self.life.done.steps))
         balanced = event.balanced if accuracy is None else balanced_if_skewed(self.scores.by_class().values())
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
@@ -517,7 +505,7 @@ class Node:
                 return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
             chance, round_trip_s = self._rng.random(), self.exchanges.round_trip_s
             if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, chance, now):
-                effects += self._exchange(now, is_last=True)
+                effects += self._offer_whole_model(now)
         return effects + self._save_and_report(now)
 
     def _save_and_report(self, now: float) -> list[ev.Effect]:

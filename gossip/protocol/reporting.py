@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 from gossip.protocol.connections.links import Links
 from gossip.protocol.exchanging.exchange import Exchanges
@@ -16,26 +17,20 @@ from gossip.protocol.run_state.scores import Scores
 REPORT_EVERY_S = 1.0
 
 
+@dataclass
 class Reports:
     """Reads the other parts of the node; changes nothing but our own status."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        links: Links,
-        exchanges: Exchanges,
-        progress: RunProgress,
-        scores: Scores,
-        scale: RateScale,
-        holds_out_own: bool = False,
-    ) -> None:
-        self._membership = membership
-        self._links = links
-        self._exchanges = exchanges
-        self._progress = progress
-        self._scores = scores
-        self._scale = scale
-        self._label = {"accuracy_of": "own_copies"} if holds_out_own else {}  # see history.accuracy_note
+    membership: Membership
+    links: Links
+    exchanges: Exchanges
+    progress: RunProgress
+    scores: Scores
+    scale: RateScale
+    holds_out_own: bool = False
+
+    def __post_init__(self) -> None:
+        self._label = {"accuracy_of": "own_copies"} if self.holds_out_own else {}  # see history.accuracy_note
         self._next_at = 0.0
         self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
 
@@ -57,22 +52,14 @@ class Reports:
         if self._evaluation is not None:
             return self._log_evaluation(self._evaluation, traffic, done)
         loss = done.loss if math.isfinite(done.loss) else 0.0
-        members = self._membership.heard + 1
-        self._progress.tell(now)
-        self._scores.tell()
-        if (accuracy := self._scores.accuracy()) is not None:
-            self._membership.set_status(accuracy=accuracy)
-        self._membership.set_status(
-            phase=phase,
-            step=done.steps,
-            loss=loss,
-            links=len(self._links.up),
-            relayed_links=self._links.relayed,
-            members=members,
-            bytes_sent=traffic.bytes_sent,
-            bytes_received=traffic.bytes_received,
-        )
-        status = self._membership.status
+        peers = {"links": len(self.links.up), "relayed_links": self.links.relayed, "members": self.membership.heard + 1}
+        byte_counts = {"bytes_sent": traffic.bytes_sent, "bytes_received": traffic.bytes_received}
+        self.progress.tell(now)
+        self.scores.tell()
+        if (accuracy := self.scores.accuracy()) is not None:
+            self.membership.set_status(accuracy=accuracy)
+        self.membership.set_status(phase=phase, step=done.steps, loss=loss, **peers, **byte_counts)
+        status = self.membership.status
         fields = {
             "phase": phase.name.lower(),
             "step": done.steps,
@@ -80,36 +67,33 @@ class Reports:
             "samples_per_s": round(status.samples_per_s, 4),
             "loss": round(loss, 5) if loss else None,  # 0 stands for none: nothing was trained yet
             "accuracy": status.accuracy,
-            "progress": round(self._progress.fraction, 5),
-            "swarm_samples": self._progress.samples,
-            "run_s": round(self._progress.run_s, 2),
+            "progress": round(self.progress.fraction, 5),
+            "swarm_samples": self.progress.samples,
+            "run_s": round(self.progress.run_s, 2),
             "wants_end": status.wants_end,
-            "links": len(self._links.up),
-            "relayed_links": self._links.relayed,
-            "members": members,
-            "cut_off_from": self._membership.cut_off_from,
-            "exchanges": self._exchanges.completed,
-            "exchanges_failed": self._exchanges.failed,
-            "exchanges_answered": self._exchanges.answered,
-            "bytes_sent": traffic.bytes_sent,
-            "bytes_received": traffic.bytes_received,
+            **peers,
+            "cut_off_from": self.membership.cut_off_from,
+            "exchanges": self.exchanges.completed,
+            "exchanges_failed": self.exchanges.failed,
+            "exchanges_answered": self.exchanges.answered,
+            **byte_counts,
             "step_s": round(done.step_s, 6),
             "distance": round(done.distance, 5),
-            "rate_scale": round(self._scale.value, 3) if self._scale.is_applied else 1.0,
+            "rate_scale": round(self.scale.value, 3) if self.scale.is_applied else 1.0,
             "like_data": not done.is_non_iid,
             "heterogeneity": round(done.heterogeneity, 2),
             "step_cpu_s": round(done.step_cpu_s, 6),
             "exchange_cpu_s": round(done.exchange_cpu_s, 3),
             "longest_gap_s": round(done.longest_gap_s, 4),
-            "round_trip_s": round(self._exchanges.round_trip_s, 4),
+            "round_trip_s": round(self.exchanges.round_trip_s, 4),
         }
         return [Emit("status", fields | self._label)]
 
     def _log_evaluation(self, evaluation: Evaluated, traffic: Traffic, done: StepsDone) -> list[Effect]:
         self._evaluation = None
-        accuracy = self._scores.accuracy() if evaluation.scores else None
+        accuracy = self.scores.accuracy() if evaluation.scores else None
         accuracy = evaluation.accuracy if accuracy is None else accuracy
-        self._membership.set_status(accuracy=accuracy)
+        self.membership.set_status(accuracy=accuracy)
         loss = evaluation.loss if math.isfinite(evaluation.loss) else None
         fields: dict[str, object] = {
             "accuracy": accuracy,
@@ -117,10 +101,10 @@ class Reports:
             "looked_at": evaluation.samples,
             "step": done.steps,
             "samples": done.samples,
-            "swarm_samples": self._progress.samples,
+            "swarm_samples": self.progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
         if evaluation.scores:  # then the accuracy is that of everybody's copy on its own samples
             fields["own_accuracy"] = evaluation.accuracy
-            fields["by_class"] = [[label, *counts] for label, counts in self._scores.by_class().items()]
+            fields["by_class"] = [[label, *counts] for label, counts in self.scores.by_class().items()]
         return [Emit("evaluated", fields | self._label)]

@@ -89,7 +89,7 @@ def test_every_order_ends_in_the_same_registers(given_commands: list[Command]) -
         for each in order:
             commands.on_command(A, each, 0.0, ())
         ends.append(dict(sorted(commands.notes().items())))
-        assert commands.held <= len(REGISTER_OF)
+        assert len(commands.all) <= len(REGISTER_OF)
     assert all(end == ends[0] for end in ends)
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import PayloadKind, Phase, Refusal, State, Status, Update
+from gossip.protocol.interface.messages import FragmentRequest, PayloadKind, Phase, Refusal, State, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.donating import FOR_ONE_MAX, JOINERS_MAX, NAMES_MAX, SERVING_MAX, SLOT_IDLE_S, Donor
 
@@ -45,21 +45,21 @@ def named(effects: list[ev.Effect]) -> list[int]:
 def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
     joiners = [key(100 + number) for number in range(count)]
     for joiner in joiners:
-        assert donor.on_request(joiner, 0, True, now) == [ev.ReadFragment(joiner, 0)]
+        assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, 0)]
     return joiners
 
 
 def test_a_donor_serves_a_few_at_a_time(donor: Donor) -> None:
     """It trains on meanwhile: the next one is BUSY, and who is served may ask for a window at once."""
     joiners = serve(donor, JOINERS_MAX)
-    assert refusal(donor.on_request(key(200), 1, True, 0.0)).code == "BUSY"
+    assert refusal(donor.on_request(key(200), FragmentRequest(1), True, 0.0)).code == "BUSY"
     for joiner in joiners:
         for index in range(1, FOR_ONE_MAX):
-            assert donor.on_request(joiner, index, True, 0.0) == [ev.ReadFragment(joiner, index)]
-        assert refusal(donor.on_request(joiner, 9, True, 0.0)).code == "BUSY"
-    assert donor.serving == SERVING_MAX
+            assert donor.on_request(joiner, FragmentRequest(index), True, 0.0) == [ev.ReadFragment(joiner, index)]
+        assert refusal(donor.on_request(joiner, FragmentRequest(9), True, 0.0)).code == "BUSY"
+    assert len(donor.serving) == SERVING_MAX
     assert isinstance(donor.on_ready(joiners[0], 0, b"x", step=3)[0], ev.SendPayload)
-    assert donor.serving == SERVING_MAX - 1
+    assert len(donor.serving) == SERVING_MAX - 1
 
 
 def test_a_slot_is_free_when_its_joiner_is_gone_trains_or_asks_no_more(donor: Donor) -> None:
@@ -68,25 +68,25 @@ def test_a_slot_is_free_when_its_joiner_is_gone_trains_or_asks_no_more(donor: Do
     for joiner in (gone, trained, idle):
         donor.on_ready(joiner, 0, b"x", step=3)
     donor.on_link_down(gone)
-    assert donor.on_request(key(201), 0, True, 0.1) == [ev.ReadFragment(key(201), 0)]
+    assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), 0)]
     learn(donor._membership, trained[0])
-    assert donor.on_request(key(202), 0, True, 0.1) == [ev.ReadFragment(key(202), 0)]
-    assert refusal(donor.on_request(key(203), 0, True, 0.1)).code == "BUSY"
-    assert donor.on_request(key(203), 0, True, SLOT_IDLE_S + 0.1) == [ev.ReadFragment(key(203), 0)]
+    assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), 0)]
+    assert refusal(donor.on_request(key(203), FragmentRequest(0), True, 0.1)).code == "BUSY"
+    assert donor.on_request(key(203), FragmentRequest(0), True, SLOT_IDLE_S + 0.1) == [ev.ReadFragment(key(203), 0)]
     assert idle not in donor.joiners and busy in donor.joiners
 
 
 def test_a_node_that_has_spent_its_upload_serves_nobody(donor: Donor) -> None:
     """It says BUSY, and whom else to ask."""
-    assert refusal(donor.on_request(key(100), 0, True, 0.0, in_debt=True)).code == "BUSY"
-    assert len(named(donor.on_request(key(100), 0, True, 0.0, in_debt=True))) == NAMES_MAX
+    assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
+    assert len(named(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
 
 
 def test_nonsense_and_bad_timing_are_answered(donor: Donor) -> None:
     """Who holds no state itself still knows who does."""
-    assert refusal(donor.on_request(key(100), 0, False, 0.0)).code == "NOT_READY"
-    assert len(named(donor.on_request(key(100), 0, False, 0.0))) == NAMES_MAX
-    assert refusal(donor.on_request(key(100), 99, True, 0.0)).code == "NO_SUCH_FRAGMENT"
+    assert refusal(donor.on_request(key(100), FragmentRequest(0), False, 0.0)).code == "NOT_READY"
+    assert len(named(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
+    assert refusal(donor.on_request(key(100), FragmentRequest(99), True, 0.0)).code == "NO_SUCH_FRAGMENT"
 
 
 def test_a_donor_gives_nothing_that_is_not_finite(donor: Donor) -> None:
@@ -99,7 +99,7 @@ def test_a_donor_gives_nothing_that_is_not_finite(donor: Donor) -> None:
 def test_refusals_spread_those_they_send_away(donor: Donor) -> None:
     """Nobody is named much more often than another, nor always first: newcomers try the first."""
     serve(donor, JOINERS_MAX)
-    refusals = [named(donor.on_request(key(200), 0, True, 0.0)) for _ in range(120)]
+    refusals = [named(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
     often = Counter(number for numbers in refusals for number in numbers)
     first = Counter(numbers[0] for numbers in refusals)
     assert sorted(often) == sorted(first) == [1, 2, 3, 4, 5, 6]
@@ -111,15 +111,15 @@ def test_who_just_got_its_state_is_named_next(donor: Donor) -> None:
     """It has served nobody yet: that is how a storm spreads like a tree. The asker itself is no advice."""
     serve(donor, JOINERS_MAX)
     for _ in range(3):
-        donor.on_request(key(200), 0, True, 0.0)
+        donor.on_request(key(200), FragmentRequest(0), True, 0.0)
     learn(donor._membership, 50)
     learn(donor._membership, 51, Phase.JOINING)
-    assert 50 not in named(donor.on_request(key(50), 0, True, 0.0))
-    numbers = named(donor.on_request(key(200), 0, True, 0.0))
+    assert 50 not in named(donor.on_request(key(50), FragmentRequest(0), True, 0.0))
+    numbers = named(donor.on_request(key(200), FragmentRequest(0), True, 0.0))
     assert 50 in numbers and 51 not in numbers
 
 
 def test_a_newcomer_we_had_no_bytes_for_is_awaited(donor: Donor) -> None:
     """Offers come ten times as often as it asks: unless they are refused, a capped donor has no bytes to spare."""
-    assert refusal(donor.on_request(key(100), 0, True, 0.0, in_debt=True)).code == "BUSY"
+    assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

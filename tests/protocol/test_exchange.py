@@ -45,7 +45,7 @@ def test_an_exchange_from_offer_to_mix() -> None:
     exchanges = Exchanges()
     number = offered(exchanges)
     assert exchanges.on_answer(B, answer(number), b"half") == [ev.Apply(B, answer(number), b"half")]
-    (mixed,) = exchanges.on_mixed(number, 10, 1, now=0.4)
+    (mixed,) = exchanges.on_mixed(ev.Mixed(number, 10, 1), now=0.4)
     assert isinstance(mixed, ev.Emit) and mixed.name == "exchange_mixed" and not mixed.fields["late"]
     assert (exchanges.completed, exchanges.failed, exchanges.round_trip_s) == (1, 0, 0.4)
     assert exchanges.counts().open == 0
@@ -57,7 +57,7 @@ def test_a_duplicated_answer_is_mixed_once() -> None:
     number = offered(exchanges)
     exchanges.on_answer(B, answer(number), b"half")
     assert names(exchanges.on_answer(B, answer(number), b"half")) == ["exchange_dropped"]
-    exchanges.on_mixed(number, 1, 0, 0.1)
+    exchanges.on_mixed(ev.Mixed(number, 1, 0), 0.1)
     assert names(exchanges.on_answer(B, answer(number), b"half")) == ["exchange_dropped"]
 
 
@@ -81,7 +81,7 @@ def test_a_late_answer_still_counts() -> None:
     assert kinds(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
     assert exchanges.counts().open == 0 and exchanges.counts().late == 1 and exchanges.failed == 1
     assert kinds(exchanges.on_answer(B, answer(number), b"half")) == [ev.Apply]
-    exchanges.on_mixed(number, 1, 0, now=60.0)
+    exchanges.on_mixed(ev.Mixed(number, 1, 0), now=60.0)
     assert exchanges.completed == 1 and exchanges.counts().late == 0
 
 
@@ -139,15 +139,15 @@ def test_who_is_busy_is_left_alone_ever_longer() -> None:
     assert not exchanges.is_backing_off(B, now)
 
 
-def test_as_many_are_open_as_the_round_trip_makes_useful() -> None:
+def test_as_many_are_open_as_there_are_slots() -> None:
     """With answers that take 3 periods, 3 at once keep the road full; never more than OPEN_MAX."""
     exchanges = Exchanges()
     exchanges.on_answer(B, answer(offered(exchanges)), b"")
-    exchanges.on_mixed(1, 1, 0, now=0.3)
-    begun = [exchanges.begin(B, 0.1, every_s=0.1, now=1.0) for _ in range(5)]
+    exchanges.on_mixed(ev.Mixed(1, 1, 0), now=0.3)
+    begun = [exchanges.begin(B, 0.1, every_s=0.1, now=1.0, slots=3) for _ in range(5)]
     assert [kinds(effects) for effects in begun] == [[ev.PickBlocks]] * 3 + [[ev.Emit]] * 2
     assert all(effects[0].skip_in_flight for effects in begun[:3])  # type: ignore[union-attr]
-    while names(exchanges.begin(B, 0.1, every_s=0.0, now=1.0)) == []:
+    while names(exchanges.begin(B, 0.1, every_s=0.0, now=1.0, slots=2 * OPEN_MAX)) == []:
         assert exchanges.counts().open <= OPEN_MAX
 
 
@@ -160,7 +160,7 @@ def test_lost_answers_do_not_stretch_the_deadline() -> None:
         number = offered(exchanges, now)
         if turn % 3:
             exchanges.on_answer(B, answer(number), b"")
-            exchanges.on_mixed(number, 1, 0, now + 0.05)
+            exchanges.on_mixed(ev.Mixed(number, 1, 0), now + 0.05)
         else:
             exchanges.on_tick(now + 9.0)
     offered(exchanges, now)
@@ -172,11 +172,11 @@ def test_one_paused_peer_does_not_spoil_the_estimate() -> None:
     exchanges = Exchanges()
     for turn in range(20):
         exchanges.on_answer(B, answer(offered(exchanges, turn)), b"")
-        exchanges.on_mixed(turn + 1, 1, 0, turn + 0.1)
+        exchanges.on_mixed(ev.Mixed(turn + 1, 1, 0), turn + 0.1)
     slept = offered(exchanges, 100.0)
     exchanges.on_tick(110.0)
     exchanges.on_answer(B, answer(slept), b"")
-    exchanges.on_mixed(slept, 1, 0, 120.0)
+    exchanges.on_mixed(ev.Mixed(slept, 1, 0), 120.0)
     assert exchanges.round_trip_s < 0.2
 
 
@@ -184,12 +184,12 @@ def test_a_slower_road_is_learnt_from_late_answers() -> None:
     """When every answer comes after its deadline, the deadline must grow until they are in time."""
     exchanges = Exchanges()
     exchanges.on_answer(B, answer(offered(exchanges)), b"")
-    exchanges.on_mixed(1, 1, 0, 0.01)
+    exchanges.on_mixed(ev.Mixed(1, 1, 0), 0.01)
     for turn in range(1, 60):
         number = offered(exchanges, 100.0 * turn)
         exchanges.on_tick(100.0 * turn + 2.0)
         exchanges.on_answer(B, answer(number), b"")
-        exchanges.on_mixed(number, 1, 0, 100.0 * turn + 2.0)
+        exchanges.on_mixed(ev.Mixed(number, 1, 0), 100.0 * turn + 2.0)
     offered(exchanges, 9_000.0)
     assert exchanges.next_deadline() - 9_000.0 > 2.0
 
@@ -202,7 +202,7 @@ def test_an_offer_is_answered_once() -> None:
     exchanges = Exchanges()
     assert kinds(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == [ev.Respond]
     assert names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == ["exchange_dropped"]
-    send, _ = exchanges.on_answer_ready(B, 3, b"half", 10, 0, step=9, now=3.0)
+    send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"half", 10, 0), step=9, now=3.0)
     assert isinstance(send, ev.SendPayload) and send.header == Header(PayloadKind.ANSWER, 0, 3, 9, 30_000, 25_000)
     assert names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == ["exchange_dropped"]
     assert kinds(exchanges.on_offer(A, offer(3), b"blocks", 2.5, able=True)) == [ev.Respond], "ids are per peer"
@@ -224,7 +224,7 @@ def test_an_answer_says_which_life_of_the_asker_it_is_for() -> None:
     """A restarted peer must not apply what its former self asked for."""
     exchanges = Exchanges(incarnation=1)
     exchanges.on_offer(B, offer(3, incarnation=4), b"", 0.0, able=True)
-    send, _ = exchanges.on_answer_ready(B, 3, b"", 1, 0, step=0, now=0.0)
+    send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"", 1, 0), step=0, now=0.0)
     assert send.header.incarnation == 4  # type: ignore[union-attr]
 
 
@@ -239,7 +239,7 @@ def test_who_cannot_answer_refuses_by_name() -> None:
     assert exchanges.on_offer(B, offer(99), b"", 0.0, able=True)[0] == ev.Send(
         B, Refusal(PayloadKind.OFFER, 99, "BUSY")
     )
-    exchanges.on_answer_ready(B, 0, b"", 1, 0, 0, 0.0)
+    exchanges.on_answer_ready(ev.AnswerReady(B, 0, b"", 1, 0), 0, 0.0)
     assert kinds(exchanges.on_offer(B, offer(99), b"", 0.0, able=True)) == [ev.Respond]
 
 

@@ -253,13 +253,13 @@ def test_a_busy_donor_is_left_alone_twice_as_long_each_time(joiner: Joiner) -> N
     for _ in range(8):
         for _, index in asked(joiner.on_tick(now, [A])):
             joiner.on_refusal(A, index, "BUSY", (), now, [A])
-        rests.append(joiner._donor_records[A].rest_until - now)
+        rests.append(joiner._donor_records[A].backoff.until - now)
         now += rests[-1]
     assert 0.5 * REST_FIRST_S <= rests[0] <= 1.5 * REST_FIRST_S and rests[-1] >= 0.5 * REST_MAX_S
     assert len({round(rest, 6) for rest in rests}) == len(rests)
     ((_, index), *_) = asked(joiner.on_tick(now, [A]))
     joiner.on_fragment(A, fragment(index), b"x", now)
-    assert joiner._donor_records[A].rest_s == REST_FIRST_S
+    assert joiner._donor_records[A].backoff.wait_s == REST_FIRST_S
 
 
 def test_a_joiner_short_of_donors_wants_links_to_those_named_to_it() -> None:

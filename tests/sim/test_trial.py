@@ -85,11 +85,11 @@ def mixed_twice(patch: pytest.MonkeyPatch) -> None:
     """An exchange that is complete stays open: the network's second copy of the answer counts again."""
     honest = Exchanges.on_mixed
 
-    def forgetful(self: Exchanges, exchange_id: int, *rest: Any) -> Any:
-        begun = self._begun[exchange_id]
-        effects = honest(self, exchange_id, *rest)
+    def forgetful(self: Exchanges, mixed: Any, *rest: Any) -> Any:
+        begun = self._begun[mixed.exchange_id]
+        effects = honest(self, mixed, *rest)
         begun.mixing = False
-        self._begun[exchange_id] = begun
+        self._begun[mixed.exchange_id] = begun
         return effects
 
     patch.setattr(Exchanges, "on_mixed", forgetful)

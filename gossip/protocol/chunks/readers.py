@@ -44,7 +44,7 @@ class ChunkAssignment:
         self._count = count
         self._to_train_on = to_train_on
         self._are_divided = are_divided
-        self._readers = Readers(count)
+        self.readers = Readers(count)
 
     def update(self) -> list[Effect]:
         """Report our speed, and assign the chunks again if anything has changed."""
@@ -55,24 +55,20 @@ class ChunkAssignment:
         speeds = {member.key: member.status.speed for member in self._membership.alive() if is_trained(member)}
         speeds[key] = speed
         typical = statistics.median_low([told for told in speeds.values() if told] or [1])
-        if not self._readers.set_weights({key: 2.0 ** (told or typical) for key, told in speeds.items()}):
+        if not self.readers.set_weights({key: 2.0 ** (told or typical) for key, told in speeds.items()}):
             return []
-        self.own = set_of(self._readers.read_by(key, range(self._count)))
+        self.own = set_of(self.readers.read_by(key, range(self._count)))
         to_train_on = range(self._to_train_on)
-        mine = self._readers.read_by(key, to_train_on) if self._are_divided else to_train_on
+        mine = self.readers.read_by(key, to_train_on) if self._are_divided else to_train_on
         held_out = (1 << self._count) - (1 << self._to_train_on)
         before, self.wanted = self.wanted, set_of(mine) | held_out
         if before == self.wanted:
             return []
         return [AssignChunks(tuple(mine)), Emit("chunks_dealt", {"chunks": len(mine), "readers": len(speeds)})]
 
-    def reader_of(self, chunk: int) -> bytes:
-        """The member that trains on a chunk."""
-        return self._readers.reader_of(chunk)
-
     def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
         """Members that should have a chunk, according to the assignment; b"" for nobody."""
-        return self._readers.reader_of(chunk), self._readers.before(chunk, self._membership.key)
+        return self.readers.reader_of(chunk), self.readers.before(chunk, self._membership.key)
 
 
 Dealing = ChunkAssignment  # its name up to version 0.3.0

@@ -14,17 +14,9 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, TakeShared
-from gossip.protocol.interface.messages import (
-    DIGEST_BYTES,
-    PIECE_BYTES,
-    SHARED_BYTES_MAX,
-    SHARED_MAX,
-    Header,
-    PayloadKind,
-    SharedList,
-    SharedRequest,
-)
+from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX
 
 ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # of all parcels that a node takes
 PATIENCE_S = 3.0  # for a piece; a busy member does not answer, and is asked again later
@@ -74,7 +66,7 @@ class SharedSamples:
         self._arriving = None
         return self._ask(now)
 
-    def on_list(self, peer: bytes, message: SharedList, now: float) -> list[Effect]:
+    def on_list(self, peer: bytes, message: msg.SharedList, now: float) -> list[Effect]:
         if message.class_sums and (peer in self._sums or len(self._sums) < SHARED_MAX):
             self._sums[peer] = message.class_sums
         for digest, size in message.parcels:
@@ -84,11 +76,11 @@ class SharedSamples:
                 self._sources.setdefault(digest, {})[peer] = None
         return self._ask(now)
 
-    def on_request(self, peer: bytes, message: SharedRequest, is_busy: bool) -> list[Effect]:
+    def on_request(self, peer: bytes, message: msg.SharedRequest, is_busy: bool) -> list[Effect]:
         parcel = self._here.get(message.digest)
         if parcel is None or is_busy or message.offset >= len(parcel):
             return []
-        header = Header(PayloadKind.SHARED, self._incarnation, message.offset, 0)
+        header = msg.Header(msg.PayloadKind.SHARED, self._incarnation, message.offset, 0)
         return [SendPayload(peer, header, message.digest + parcel[message.offset : message.offset + PIECE_BYTES])]
 
     def on_piece(self, peer: bytes, offset: int, body: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
@@ -101,7 +93,7 @@ class SharedSamples:
         arriving.content += piece
         arriving.asked_at = now
         if len(arriving.content) < self._sizes[digest]:
-            return [Send(peer, SharedRequest(digest, len(arriving.content)))]
+            return [Send(peer, msg.SharedRequest(digest, len(arriving.content)))]
         self._arriving, parcel = None, bytes(arriving.content)
         if digest_of(parcel) != digest:
             self._sources[digest].pop(peer, None)
@@ -128,8 +120,8 @@ class SharedSamples:
         for digest, sources in self._sources.items():
             for peer in sources:
                 self._arriving = _Arriving(digest, peer, now)
-                return [Send(peer, SharedRequest(digest, 0))]
+                return [Send(peer, msg.SharedRequest(digest, 0))]
         return []
 
-    def _list(self, digests: Sequence[bytes]) -> SharedList:
-        return SharedList(tuple((digest, self._sizes[digest]) for digest in digests), self._own_sums)
+    def _list(self, digests: Sequence[bytes]) -> msg.SharedList:
+        return msg.SharedList(tuple((digest, self._sizes[digest]) for digest in digests), self._own_sums)

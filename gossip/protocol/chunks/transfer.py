@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 
 from gossip.protocol.chunks.readers import ChunkAssignment
 from gossip.protocol.chunks.sets import members, pick, set_of
+from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.chunk_events import (
     ChunkChecked,
     DeleteChunk,
@@ -28,15 +30,7 @@ from gossip.protocol.interface.chunk_events import (
     StorePiece,
 )
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload
-from gossip.protocol.interface.messages import (
-    MANIFEST,
-    PIECE_BYTES,
-    Header,
-    Holdings,
-    PayloadKind,
-    PieceRequest,
-    Refusal,
-)
+from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind
 from gossip.protocol.members.membership import Membership
 
 CHECK_EVERY_S = 1.0  # time between two checks of the member table and for late sources
@@ -86,12 +80,7 @@ class _Source:
     """A linked member, or the web: what it has, and when it may be asked."""
 
     held: int = 0
-    rest_until: float = -math.inf
-    rest_s: float = REST_FIRST_S
-
-    def rest(self, now: float, rng: random.Random, most_s: float = REST_MAX_S) -> None:
-        self.rest_until = now + self.rest_s * rng.uniform(0.5, 1.5)
-        self.rest_s = min(most_s, 2 * self.rest_s)
+    backoff: Backoff = field(default_factory=lambda: Backoff(REST_FIRST_S))
 
 
 class ChunkTransfer:
@@ -146,14 +135,10 @@ class ChunkTransfer:
         lacking = self.missing & ~self._at_hand() & ~set_of(self._incoming)
         if not lacking or self._settings.has_urls:
             return []
-        key, members = self._membership.key, self._membership.members
         likely = self._assignment.likely_to_have(pick(lacking, self._rng))
         others = [member.key for member in self._membership.panel(SOUGHT)]
-        return [
-            peer
-            for peer in dict.fromkeys((*likely, *others))
-            if peer in members and members[peer].is_alive and peer not in (key, *self._sources, *self._distrusted)
-        ][:SOUGHT]
+        alive = filter(self._membership.is_alive, dict.fromkeys((*likely, *others)))
+        return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted][:SOUGHT]
 
     # -- Members -------------------------------------------------------------------------------------
 
@@ -161,7 +146,7 @@ class ChunkTransfer:
         if not self._settings.sizes:
             return []
         self._sources[peer] = _Source()
-        return [Send(peer, Holdings(0, self.held.to_bytes((self.held.bit_length() + 7) // 8, "little")))]
+        return [Send(peer, msg.Holdings(0, self.held.to_bytes((self.held.bit_length() + 7) // 8, "little")))]
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         self._sources.pop(peer, None)
@@ -169,7 +154,7 @@ class ChunkTransfer:
         effects = [effect for chunk in lost for effect in self._drop(chunk, "link lost", now)]
         return effects + self._ask(now, linked) if lost else effects
 
-    def on_holdings(self, peer: bytes, told: Holdings, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def on_holdings(self, peer: bytes, told: msg.Holdings, now: float, linked: Iterable[bytes]) -> list[Effect]:
         source = self._sources.get(peer)
         if source is None:
             return []
@@ -179,10 +164,10 @@ class ChunkTransfer:
 
     # -- Giving --------------------------------------------------------------------------------------
 
-    def on_request(self, peer: bytes, request: PieceRequest, is_busy: bool, now: float) -> list[Effect]:
+    def on_request(self, peer: bytes, request: msg.PieceRequest, is_busy: bool, now: float) -> list[Effect]:
         """is_busy: bytes of ours wait for the connection already."""
         chunk, number = request.chunk, request.number
-        has_it = chunk == MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
+        has_it = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_it:
             return [self._refuse(peer, number, "NO_SUCH_CHUNK")]
         if (is_busy and now - self._served_at < TRICKLE_S) or len(self._serving) >= SERVING_MAX:
@@ -200,7 +185,7 @@ class ChunkTransfer:
 
     @staticmethod
     def _refuse(peer: bytes, number: int, code: str) -> Send:
-        return Send(peer, Refusal(PayloadKind.PIECE, number, code))
+        return Send(peer, msg.Refusal(PayloadKind.PIECE, number, code))
 
     # -- Getting -------------------------------------------------------------------------------------
 
@@ -239,7 +224,7 @@ class ChunkTransfer:
         if not event.why:
             source = self._web if was_download else self._sources.get(incoming.peer if incoming else WEB)
             if source is not None:
-                source.rest_s = REST_FIRST_S
+                source.backoff.wait_s = REST_FIRST_S
             self._arrived_at = now
             self.held |= 1 << chunk
             return [*self._tell(chunk, linked), *self._ask(now, linked)]
@@ -247,7 +232,7 @@ class ChunkTransfer:
             self._stored[chunk], self._givers[chunk] = event.kept, {WEB: None}
         fields = {"chunk": chunk, "why": event.why}
         if was_download:
-            self._web.rest(now, self._rng, WEB_REST_MAX_S)
+            self._web.backoff.fail(now, WEB_REST_MAX_S, self._rng)
         elif not event.is_damaged and incoming is not None:
             self._pause_until = now + DISK_PAUSE_S
         elif len(givers) == 1:  # with more than one nobody knows whose piece it was
@@ -265,7 +250,9 @@ class ChunkTransfer:
         effects: list[Effect] = []
         busy = {incoming.peer for incoming in self._incoming.values()}
         rare = self._held_by_one()
-        for peer in self._rng.sample(able := self._able(linked, now), len(able)):
+        trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted)
+        able = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
+        for peer in self._rng.sample(able, len(able)):
             offered = self._sources[peer].held & missing
             if offered and peer not in busy and len(self._incoming) < INCOMING_MAX:
                 chunk = pick(offered & rare or offered, self._rng)
@@ -274,7 +261,7 @@ class ChunkTransfer:
                 missing &= ~(1 << chunk)
                 incoming = self._incoming[chunk] = _Incoming(peer, self._stored.get(chunk, 0), now)
                 effects += self._request_pieces(chunk, incoming)
-        if not self._settings.has_urls or now < self._web.rest_until:
+        if not self._settings.has_urls or now < self._web.backoff.until:
             return effects
         is_starved = not self._incoming and now - self._arrived_at > STARVED_S
         missing &= missing if is_starved else self._assignment.own & ~self._at_hand()
@@ -292,7 +279,7 @@ class ChunkTransfer:
         while len(incoming.open) < WINDOW and incoming.next_offset < self._settings.sizes[chunk]:
             self._number = (self._number + 1) % 2**32
             incoming.open[self._number] = incoming.next_offset
-            effects.append(Send(incoming.peer, PieceRequest(self._number, chunk, incoming.next_offset)))
+            effects.append(Send(incoming.peer, msg.PieceRequest(self._number, chunk, incoming.next_offset)))
             incoming.next_offset += PIECE_BYTES
         return effects
 
@@ -307,17 +294,10 @@ class ChunkTransfer:
         """Ask this source no more for now. What has come of the chunk is kept, and another goes on from there."""
         peer = self._incoming.pop(chunk).peer
         if peer in self._sources:
-            self._sources[peer].rest(now, self._rng)
+            self._sources[peer].backoff.fail(now, REST_MAX_S, self._rng)
         return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": why})] if why else []
 
     # -- Who has what --------------------------------------------------------------------------------
-
-    def _able(self, linked: Iterable[bytes], now: float) -> list[bytes]:
-        return [
-            peer
-            for peer in linked
-            if peer in self._sources and peer not in self._distrusted and self._sources[peer].rest_until <= now
-        ]
 
     def _at_hand(self) -> int:
         """Chunks that a linked member has."""
@@ -336,7 +316,7 @@ class ChunkTransfer:
 
     def _tell(self, chunk: int, linked: Iterable[bytes]) -> list[Effect]:
         first = chunk // 8 * 8
-        told = Holdings(first, bytes([self.held >> first & 0xFF]))
+        told = msg.Holdings(first, bytes([self.held >> first & 0xFF]))
         return [Send(peer, told) for peer in linked]
 
     def _lose(self, chunk: int) -> list[Effect]:
@@ -347,7 +327,7 @@ class ChunkTransfer:
     # -- The disk ------------------------------------------------------------------------------------
 
     def _has_reader(self, chunk: int) -> bool:
-        reader = self._assignment.reader_of(chunk)
+        reader = self._assignment.readers.reader_of(chunk)
         return reader in self._sources and bool(self._sources[reader].held >> chunk & 1)
 
     def _has_room(self, chunk: int, effects: list[Effect]) -> bool:

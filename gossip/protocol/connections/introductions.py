@@ -16,18 +16,12 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossip.protocol.connections.targets import Ip, Scope, ip_of, is_forbidden, is_numeric, is_private, scope_of
+from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.events import Effect, Emit, Send
-from gossip.protocol.interface.messages import (
-    NEIGHBOURS_MAX,
-    Feature,
-    Introduction,
-    IntroductionRequest,
-    Neighbours,
-    NeighboursRequest,
-)
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkUp, Punch
 from gossip.protocol.members.member import LINKS_FEW
@@ -47,7 +41,7 @@ PUNCHES_MAX = 8  # under way at once
 FROM_ONE_MAX, FOLLOWED_MAX, FOR_ONE_MAX, LIMIT_S = 24, 48, 24, 60.0
 PUBLIC_IPV4, PRIVATE_IPV4 = scope_of("192.0.2.1:1"), scope_of("192.168.0.1:1")
 
-IntroductionMessage = NeighboursRequest | Neighbours | IntroductionRequest | Introduction
+IntroductionMessage = msg.NeighboursRequest | msg.Neighbours | msg.IntroductionRequest | msg.Introduction
 
 
 @dataclass(slots=True)
@@ -61,8 +55,7 @@ class _Neighbour:
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
     at_our_ip: tuple[bytes, ...] = ()
     answer_due_at: float = -math.inf  # of our request for its list, until it has come
-    ask_at: float = -math.inf
-    wait_s: float = LIST_FIRST_S
+    asking: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # for its list
 
 
 @dataclass(slots=True)
@@ -100,7 +93,7 @@ class Introductions:
         self._linked: set[bytes] = set()
         self._neighbours: dict[bytes, _Neighbour] = {}
         self._attempts: dict[bytes, _Attempt] = {}
-        self._failed: dict[bytes, tuple[float, float]] = {}  # peer -> time of the next attempt, and the wait until then
+        self._failed: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
         self._failures_in_a_row = 0
         self._ask_at = -math.inf
         self._followed, self._made = _Recent(), _Recent()
@@ -137,7 +130,7 @@ class Introductions:
     def is_unlisted(self, peer: bytes, now: float) -> bool:
         """Have all neighbours been asked for their lists, and has none named `peer`, not even at our IP address?"""
         asked = (each for key, each in self._neighbours.items() if self._membership.is_alive(key))
-        if any(each.ask_at == -math.inf or now < each.answer_due_at for each in asked):
+        if any(each.asking.until == -math.inf or now < each.answer_due_at for each in asked):
             return False
         return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
 
@@ -154,7 +147,7 @@ class Introductions:
     def on_link_up(self, link: LinkUp) -> bytes | None:
         """Returns the introducer, if an introduction to this peer was under way."""
         self._linked.add(link.peer)
-        if link.greeting.supports(Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
+        if link.greeting.supports(msg.Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
             listens_there = link.dialed and link.route == Route.DIALED
             self._neighbours[link.peer] = _Neighbour(link.seen, ip, scope_of(link.seen), listens_there)
         if link.route == Route.PUNCHED:
@@ -179,8 +172,7 @@ class Introductions:
     def on_failed(self, peer: bytes, now: float) -> list[Effect]:
         """The attempt to reach `peer` has ended without a link: back off."""
         attempt, members = self._attempts.pop(peer), self._membership.members
-        wait_s = min(RETRY_MAX_S, 2 * self._failed[peer][1]) if peer in self._failed else RETRY_FIRST_S
-        self._failed[peer] = now + wait_s, wait_s
+        self._failed.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
         self._failed = {each: failed for each, failed in self._failed.items() if each in members}
         if not attempt.address:
             return []
@@ -190,16 +182,16 @@ class Introductions:
     def on_message(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
         """A client, which is no member, may ask for introductions too. Only a member is followed."""
         if peer not in self._neighbours:
-            return [Send(peer, Neighbours())] if isinstance(message, NeighboursRequest) else []
+            return [Send(peer, msg.Neighbours())] if isinstance(message, msg.NeighboursRequest) else []
         match message:
-            case NeighboursRequest():
+            case msg.NeighboursRequest():
                 return [Send(peer, self._list_for(peer))]
-            case Neighbours():
+            case msg.Neighbours():
                 self._on_list(peer, message)
                 return []
-            case IntroductionRequest(wanted):
+            case msg.IntroductionRequest(wanted):
                 return self._introduce(peer, wanted, now)
-            case Introduction():
+            case msg.Introduction():
                 return self._follow(peer, message, now) if self._membership.is_alive(peer) else []
 
     # -- Asking --------------------------------------------------------------------------------------
@@ -208,10 +200,10 @@ class Introductions:
         """A link is wanted to a member that cannot be dialed: ask the neighbours whose lists are old."""
         effects: list[Effect] = []
         for peer, neighbour in self._neighbours.items():
-            if now >= neighbour.ask_at and self._membership.is_alive(peer):
+            if now >= neighbour.asking.until and self._membership.is_alive(peer):
                 neighbour.listed, neighbour.answer_due_at = (), now + ANSWER_WITHIN_S
-                neighbour.ask_at, neighbour.wait_s = now + neighbour.wait_s, min(LIST_MAX_S, 2 * neighbour.wait_s)
-                effects.append(Send(peer, NeighboursRequest()))
+                neighbour.asking.fail(now, LIST_MAX_S)
+                effects.append(Send(peer, msg.NeighboursRequest()))
         return effects
 
     def draw(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
@@ -238,7 +230,7 @@ class Introductions:
         self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_ours=True)
         if self._failures_in_a_row >= FAILURES_IN_A_ROW:
             self._ask_at = now + RARELY_S
-        return [Send(introducer, IntroductionRequest(peer))]
+        return [Send(introducer, msg.IntroductionRequest(peer))]
 
     def _may_ask(self, now: float) -> bool:
         asked = sum(attempt.is_ours for attempt in self._attempts.values())
@@ -246,9 +238,9 @@ class Introductions:
 
     def _is_due(self, peer: bytes, now: float) -> bool:
         is_free = peer not in self._linked and peer not in self._attempts
-        return is_free and (peer not in self._failed or now >= self._failed[peer][0])
+        return is_free and (peer not in self._failed or now >= self._failed[peer].until)
 
-    def _on_list(self, peer: bytes, message: Neighbours) -> None:
+    def _on_list(self, peer: bytes, message: msg.Neighbours) -> None:
         neighbour = self._neighbours[peer]
         neighbour.listed, neighbour.at_our_ip, neighbour.answer_due_at = message.members, message.at_your_ip, -math.inf
         for wanted, attempt in list(self._attempts.items()):
@@ -257,13 +249,13 @@ class Introductions:
 
     # -- Introducing ---------------------------------------------------------------------------------
 
-    def _list_for(self, asker: bytes) -> Neighbours:
+    def _list_for(self, asker: bytes) -> msg.Neighbours:
         ip = self._neighbours[asker].ip
         able = [peer for peer in self._neighbours if self._can_introduce(asker, peer)]
         beside = [peer for peer, neighbour in self._neighbours.items() if peer != asker and neighbour.ip == ip]
-        if len(able) > NEIGHBOURS_MAX:
-            able = self._rng.sample(able, NEIGHBOURS_MAX)
-        return Neighbours(tuple(able), tuple(beside[:NEIGHBOURS_MAX]))
+        if len(able) > msg.NEIGHBOURS_MAX:
+            able = self._rng.sample(able, msg.NEIGHBOURS_MAX)
+        return msg.Neighbours(tuple(able), tuple(beside[: msg.NEIGHBOURS_MAX]))
 
     def _can_introduce(self, asker: bytes, wanted: bytes) -> bool:
         one, other = self._neighbours[asker], self._neighbours.get(wanted)
@@ -285,7 +277,7 @@ class Introductions:
 
     def _introduce(self, asker: bytes, wanted: bytes, now: float) -> list[Effect]:
         if self._made.count(now, asker) >= FOR_ONE_MAX:
-            return [Send(asker, Neighbours())]
+            return [Send(asker, msg.Neighbours())]
         if not self._can_introduce(asker, wanted):
             return [Send(asker, self._list_for(asker))]
         self._made.add(asker, now)
@@ -296,13 +288,13 @@ class Introductions:
         is_client = asker not in self._membership.members
         dials = is_client or other.listens_there or (not one.listens_there and asker < wanted)
         return [
-            Send(wanted, Introduction(asker, self._address_for(other, one), not dials)),
-            Send(asker, Introduction(wanted, self._address_for(one, other), dials)),
+            Send(wanted, msg.Introduction(asker, self._address_for(other, one), not dials)),
+            Send(asker, msg.Introduction(wanted, self._address_for(one, other), dials)),
         ]
 
     # -- Following -----------------------------------------------------------------------------------
 
-    def _follow(self, introducer: bytes, message: Introduction, now: float) -> list[Effect]:
+    def _follow(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
         peer, attempt = message.peer, self._attempts.get(message.peer)
         if peer in self._linked or (attempt is not None and attempt.address):
             return []  # both ends have asked
@@ -315,7 +307,7 @@ class Introductions:
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
 
-    def _refusal(self, introducer: bytes, message: Introduction, now: float) -> str:
+    def _refusal(self, introducer: bytes, message: msg.Introduction, now: float) -> str:
         if message.peer == self._membership.key or message.peer in self._membership.banned:
             return "NO_MEMBER"
         if not is_numeric(message.address) or is_forbidden(message.address, self._own_addresses()):

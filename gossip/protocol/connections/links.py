@@ -25,6 +25,7 @@ from gossip.protocol.connections.reachability import Reachability
 from gossip.protocol.connections.room import LINKS_MAX, LINKS_WANTED, closable, depends_on_us, surplus
 from gossip.protocol.connections.split_detection import SplitDetection
 from gossip.protocol.connections.targets import is_private
+from gossip.protocol.interface.bookkeeping import Backoff, put_newest
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
 from gossip.protocol.interface.routes import Route, direct_in, meeting_point_of
@@ -55,11 +56,9 @@ NOT_THERE = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the address, o
 
 
 @dataclass(slots=True)
-class _Retry:
+class _Retry(Backoff):
     """Back-off of one peer."""
 
-    not_before: float
-    wait_s: float
     failures: int = 0  # failed dials so far: selects the address that is next
 
 
@@ -144,7 +143,7 @@ class Links:
                 effects += self.introductions.ask_for_lists(now)
                 effects += self.introductions.ask_for(peer, now)
             address = self._addresses(member, now)
-            may_dial = retry is None or retry.wait_s == RETRY_FIRST_S or now >= retry.not_before
+            may_dial = retry is None or retry.wait_s == RETRY_FIRST_S or now >= retry.until
             if address and may_dial and self._may_be_dialed(peer):
                 effects.append(self._dial(peer, address))
         return effects
@@ -163,8 +162,7 @@ class Links:
         fields = {"peer": peer.hex()[:8], "dialed": link.dialed, "route": link.route.value}
         effects: list[Effect] = [Emit("link_up", fields), *self.reachability.on_link_up(link, now)]
         introducer = self.introductions.on_link_up(link)
-        member = self._membership.members.get(peer)
-        if member is not None and member.state == State.DEAD:
+        if self._membership.members.state_of(peer) == State.DEAD:
             effects.append(Send(peer, MembersRequest()))  # a partition may have ended: who else is on its side?
         if peer == self._replacement:
             effects += self._end_rotation(peer, introducer)
@@ -180,11 +178,10 @@ class Links:
         self.introductions.on_moved()
         return self.reachability.on_moved(address, now)
 
-    def on_parting(self, peer: bytes) -> list[Effect]:
+    def on_parting(self, peer: bytes) -> None:
         """`peer` announces that it will close our link: that is no crash."""
         if peer in self.up:
             self._parting[peer] = None
-        return []
 
     def on_link_down(self, peer: bytes, now: float, reason: str) -> list[Effect]:
         if peer in self._parting and peer in self._membership.members:
@@ -220,10 +217,7 @@ class Links:
             fields["is_expected"] = True
         if logged is not None:
             fields |= {"is_known": logged.code == code, "untold": logged.repeats}
-        self._logged_refusals.pop((peer, address), None)
-        self._logged_refusals[peer, address] = _LoggedRefusal(code, now)
-        if len(self._logged_refusals) > REFUSALS_TOLD_MAX:
-            del self._logged_refusals[next(iter(self._logged_refusals))]
+        put_newest(self._logged_refusals, (peer, address), _LoggedRefusal(code, now), REFUSALS_TOLD_MAX)
         return [Emit("link_refused", fields)]
 
     def on_tick(self, now: float) -> list[Effect]:
@@ -349,7 +343,7 @@ class Links:
         """Members declared dead, which may only be out of reach, and seeds that are unknown or have left."""
         members = self._membership.members
         dead = [(m.key, m.address) for m in members.gone() if m.state == State.DEAD]
-        gone = (peer for peer in self._seeds if peer not in members or members[peer].state == State.LEFT)
+        gone = (peer for peer in self._seeds if members.state_of(peer) in (None, State.LEFT))
         return dead + [(peer, self._seeds[peer]) for peer in gone]
 
     def _undialed(self, known: Iterable[tuple[bytes, str]]) -> list[tuple[bytes, str]]:
@@ -364,35 +358,29 @@ class Links:
         found = []
         for peer, address in self._undialed(known):
             retry = self._retry.setdefault(peer, self._first_retry(peer, now))
-            if now >= retry.not_before:
+            if now >= retry.until:
                 found.append((peer, address))
         self._rng.shuffle(found)
         return found
 
     def _first_retry(self, peer: bytes, now: float) -> _Retry:
-        if self._has_left(peer):
-            return _Retry(now + RESEED_EVERY_S, RESEED_EVERY_S)
+        if self._membership.members.state_of(peer) == State.LEFT:
+            return _Retry(RESEED_EVERY_S, until=now + RESEED_EVERY_S)
         we_wait = bool(self._membership.address) and peer < self._membership.key and len(self.up) >= LINKS_FEW
-        return _Retry(now + (GRACE_S if we_wait else 0.0), RETRY_FIRST_S)
+        return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if we_wait else 0.0))
 
     def _back_off(self, peer: bytes, now: float) -> None:
         """Exponential back-off, with jitter, so that not all nodes dial at once when a network is repaired.
 
         A peer's next address is tried at once; only after the last one does the wait begin.
         """
-        retry = self._retry.get(peer) or _Retry(now, RETRY_FIRST_S)
+        retry = self._retry.setdefault(peer, _Retry(RETRY_FIRST_S, until=now))
         member = self._membership.members.get(peer)
         addresses = self._seeds.get(peer, "") if member is None else member.address
         retry.failures += 1
         if retry.failures % len(addresses.split(",")) == 0:
-            longest_s = RESEED_EVERY_S if self._has_left(peer) else RETRY_MAX_S
-            retry.not_before = now + retry.wait_s * self._rng.uniform(0.5, 1.5)
-            retry.wait_s = min(longest_s, 2 * retry.wait_s)
-        self._retry[peer] = retry
-
-    def _has_left(self, peer: bytes) -> bool:
-        member = self._membership.members.get(peer)
-        return member is not None and member.state == State.LEFT
+            longest_s = RESEED_EVERY_S if self._membership.members.state_of(peer) == State.LEFT else RETRY_MAX_S
+            retry.fail(now, longest_s, self._rng)
 
     def _forget_unknown(self) -> None:
         """Drop the back-off of peers that are no longer in the member table."""

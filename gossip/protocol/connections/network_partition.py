@@ -43,9 +43,9 @@ class NetworkPartition:
         members = self._membership.members
         effects: list[Effect] = []
         for peer, lost in list(self._lost.items()):
-            if peer not in members or members[peer].state != State.DEAD or now >= lost.until:
+            if members.state_of(peer) != State.DEAD or now >= lost.until:
                 del self._lost[peer]
-                self._given_up += peer not in members or members[peer].state == State.DEAD
+                self._given_up += members.state_of(peer) in (None, State.DEAD)
                 if not self._lost:
                     fields = {"after_s": round(now - self._began_at, 2), "given_up": self._given_up}
                     effects.append(Emit("partition_over", fields))

@@ -110,12 +110,10 @@ class Reachability:
         if test is None or test.asked_peer != peer:
             return []  # this peer was not asked
         test.asked_peer = b""
-        if answer.code in INCONCLUSIVE:
-            test.next_at = now + AGAIN_S
-            return []
         if not answer.code:
             return self._conclude(answer.address, test, "", now)
-        test.failed_peers.append(peer)
+        if answer.code not in INCONCLUSIVE:
+            test.failed_peers.append(peer)
         if len(test.failed_peers) >= WITNESSES:
             return self._conclude(answer.address, test, answer.code, now)
         test.next_at = now + AGAIN_S

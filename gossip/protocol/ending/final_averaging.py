@@ -59,7 +59,7 @@ class FinalAveraging:
         self._is_released, self._averaged_at = False, -math.inf
         self.exchanges = exchanges
         self._membership = membership
-        self._began_at = math.inf
+        self.began_at = math.inf
         self._step_s = 0.0  # the longest step that may be under way
         self._completed = 0  # exchanges of the whole model that we began and completed
         self._largest = 0  # the largest of these, in blocks
@@ -77,7 +77,7 @@ class FinalAveraging:
 
     @property
     def has_begun(self) -> bool:
-        return self._began_at < math.inf
+        return self.began_at < math.inf
 
     @property
     def partner(self) -> bytes | None:
@@ -89,7 +89,7 @@ class FinalAveraging:
 
     def begin(self, now: float, step_s: float = 0.0) -> None:
         """step_s: how long one of our own steps takes."""
-        self._began_at = self._next_at = now
+        self.began_at = self._next_at = now
         trained = [member.status for member in self._membership.alive() if is_trained(member)]
         all_can = all(status.reads_differences for status in (self._membership.status, *trained))
         self.by_download |= all_can and len(trained) < DOWNLOADING_MAX
@@ -167,18 +167,18 @@ class FinalAveraging:
         if not self._is_complete:
             self._is_complete = self._do_models_agree(linked, now)
         joining = (member.key for member in self._membership.alive() if member.status.phase == Phase.JOINING)
-        return self._is_complete and (now - self._began_at > PATIENCE_S or not any(key in linked for key in joining))
+        return self._is_complete and (now - self.began_at > PATIENCE_S or not any(key in linked for key in joining))
 
     def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
         """Have all partners stopped training, and do our models agree? Also True if there is nobody to wait for."""
         if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released
-        others = list(self._membership.alive())
+        others = self._membership.alive()
         patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
         if all(member.status.phase == Phase.DONE for member in others):
             return True
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
-        if now - self._began_at > patience_s and (self.exchanges == 1 or now - self._averaged_at > patience_s):
+        if now - self.began_at > patience_s and (self.exchanges == 1 or now - self._averaged_at > patience_s):
             self.is_cut_short = bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREED
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.

@@ -35,12 +35,8 @@ class Stopping:
         self._plateau = plateau
         self._best = 0.0
         self._evaluations_since = 0  # evaluations since the best accuracy grew by PROGRESS_MIN
-        self._wish = self._last_wish = ""
-
-    @property
-    def wish(self) -> str:
-        """Why this node wants the run to end; "" while it does not."""
-        return self._wish
+        self.wish = ""  # why this node wants the run to end; "" while it does not
+        self._last_wish = ""
 
     def on_evaluation(self, accuracy: float, balanced: float | None = None) -> None:
         """balanced: the balanced accuracy, where classes are skewed. It decides what is progress then.
@@ -53,21 +49,21 @@ class Stopping:
         else:
             self._evaluations_since += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
-            self._wish = f"an accuracy of {self._target_accuracy:g} is reached"
+            self.wish = f"an accuracy of {self._target_accuracy:g} is reached"
         elif self._plateau and self._evaluations_since >= self._plateau:
-            self._wish = f"{self._plateau} evaluations without progress"
+            self.wish = f"{self._plateau} evaluations without progress"
         else:
-            self._wish = ""
-        self._last_wish = self._wish or self._last_wish
+            self.wish = ""
+        self._last_wish = self.wish or self._last_wish
 
     def verdict(self, votes_itself: bool, now: float) -> str:
         """Returns why the run is over; "" while it is not. votes_itself: False for a newcomer without a model."""
-        if not self._wish and not self._membership.members.enders:
+        if not self.wish and not self._membership.members.enders:
             return ""
         members = list(self._membership.members.values())
         # An accuracy goes up and down. Once a member has ended on the strength of our vote it is too late to take that
         # back: we would train on alone.
-        wish = self._wish or (self._last_wish if any(map(has_ended, members)) else "")
+        wish = self.wish or (self._last_wish if any(map(has_ended, members)) else "")
         own = [bool(wish)] if votes_itself else []
         told = [vote for member in members if (vote := _vote(member)) is not None]
         said = [vote for member in members if (vote := _first_hand_vote(member, now)) is not None]

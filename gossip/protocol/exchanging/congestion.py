@@ -13,10 +13,11 @@ The windows only say how much fits; pacing.py decides what to send.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.protocol.exchanging.queueing_delay import PEERS_MAX, QueueingDelay
+from gossip.protocol.interface.bookkeeping import put_newest
 
 WINDOW_MAX_BYTES = 1 << 26
 
@@ -70,7 +71,7 @@ class CongestionWindows:
         self._config = config
         self.queues = QueueingDelay(config)
         self.ours = CongestionWindow(config.ours_target_s, config)
-        self._theirs: OrderedDict[bytes, CongestionWindow] = OrderedDict()
+        self._theirs: dict[bytes, CongestionWindow] = {}
         self._initial = CongestionWindow(config.theirs_target_s, config)  # of a peer without a round trip
 
     @property
@@ -111,10 +112,8 @@ class CongestionWindows:
         """
         config = self._config
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
-        window = self._theirs.setdefault(peer, CongestionWindow(config.theirs_target_s, config))
-        self._theirs.move_to_end(peer)
-        while len(self._theirs) > PEERS_MAX:
-            self._theirs.popitem(last=False)
+        window = self._theirs.get(peer) or CongestionWindow(config.theirs_target_s, config)
+        put_newest(self._theirs, peer, window, PEERS_MAX)
         theirs_s = self.queues.theirs_s(peer) if is_plausible else 2 * config.theirs_target_s
         window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
         if is_plausible:

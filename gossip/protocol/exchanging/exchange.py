@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gossip.protocol.exchanging.config import DEFAULTS, DeadlineConfig
 from gossip.protocol.exchanging.queueing_delay import lag, stamp
-from gossip.protocol.interface.events import Apply, Effect, Emit, Forget, GiveUp, PickBlocks, Respond, Send, SendPayload
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime, put_newest
+from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
 
 OPEN_MAX = 4  # exchanges that a node may have open at once
@@ -42,35 +43,6 @@ class _Begun:
     given_up: bool = False  # its answer is still applied if it comes
     sent_at: float = math.inf
     mixing: bool = False  # its answer is being applied
-
-
-@dataclass(slots=True)
-class _RoundTrip:
-    """Smoothed round trip and its deviation, estimated as in TCP (RFC 6298); 0 before the first measurement."""
-
-    config: DeadlineConfig
-    round_trip_s: float = 0.0
-    deviation_s: float = 0.0
-
-    def measure(self, seconds: float) -> None:
-        """Takes a measurement. Its effect is limited, because the peer may have been paused."""
-        if self.round_trip_s == 0.0:
-            self.round_trip_s, self.deviation_s = seconds, seconds / 2
-            return
-        seconds = min(seconds, 2 * self.patience_s())
-        self.deviation_s += (abs(seconds - self.round_trip_s) - self.deviation_s) / 4
-        self.round_trip_s += (seconds - self.round_trip_s) / 8
-
-    @property
-    def overdue_s(self) -> float:
-        """The time within which nearly all answers come."""
-        return 2 * self.round_trip_s + 4 * self.deviation_s
-
-    def patience_s(self) -> float:
-        """Returns how long to wait for an answer."""
-        if self.round_trip_s == 0.0:
-            return self.config.first_s
-        return min(self.config.max_s, max(self.config.min_s, self.overdue_s))
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,22 +79,22 @@ class Exchanges:
         self._key = key
         self._config = config
         self._begun: dict[int, _Begun] = {}  # by exchange id, in the order they began
-        self._served: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
+        self._served: dict[tuple[bytes, int, int], None] = {}
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
-        self._trips: OrderedDict[bytes, _RoundTrip] = OrderedDict()  # by peer: a slow one answers between slow steps
-        self._any_trip = _RoundTrip(self._config)  # over all peers, for one that has not been measured
+        self._trips: dict[bytes, SmoothedTime] = {}  # by peer: a slow one answers between slow steps
+        self._any_trip = SmoothedTime()  # over all peers, for one that has not been measured
         # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
         # dozen times for each exchange.
         self.round_trip_s = 0.0
         self._overdue_s = math.inf  # of a typical peer
-        self._backoffs: dict[bytes, tuple[float, float]] = {}  # peers that refused: when to try again, how long we wait
+        self._backoffs: dict[bytes, Backoff] = {}  # of peers that refused
 
     # -- Queries -------------------------------------------------------------------------------------
 
     def round_trip_with(self, peer: bytes) -> float:
         """Returns `round_trip_s` of `peer`, or of a typical peer if this one has not been measured."""
         trip = self._trips.get(peer)
-        return self.round_trip_s if trip is None else trip.round_trip_s
+        return self.round_trip_s if trip is None else trip.mean_s
 
     @property
     def share_preparing(self) -> float:
@@ -181,18 +153,18 @@ class Exchanges:
         every_s: float,
         now: float,
         with_momentum: bool = False,
-        slots: int | None = None,
+        slots: int = OPEN_MAX,
         bits: int | None = None,
         projections: tuple[bool, bool] = (False, False),
     ) -> list[Effect]:
         """Offers `fraction` of the model to `peer` if a slot is free.
 
-        every_s: time between two exchanges. slots: how many may be open; None for as many as begin in a round trip.
+        every_s: time between two exchanges. slots: how many may be open.
         bits: per parameter; None for as many as usual. projections: whether of the model, and of its momentum.
         """
-        if slots is None:
-            slots = OPEN_MAX if every_s <= 0 else min(OPEN_MAX, max(1, math.ceil(self.round_trip_s / every_s)))
-        if self.slots_in_use(now) >= slots or len(self.open_partners()) >= OPEN_MAX:
+        # An exchange with a slow peer does not count, so it cannot block the others.
+        slots_in_use = sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
+        if slots_in_use >= slots or len(self.open_partners()) >= OPEN_MAX:
             return [Emit("exchange_skipped", {"why": "as many are open as are useful", "open": slots})]
         exchange_id = self._next_id
         self._next_id += 1
@@ -202,14 +174,10 @@ class Exchanges:
         skip_in_flight = self.round_trip_s > every_s or any(
             not begun.given_up and now - begun.began_at > every_s for begun in self._begun.values()
         )
-        patience_s = self._trips.get(peer, self._any_trip).patience_s()
-        self._begun[exchange_id] = _Begun(peer, fraction, now, now + patience_s)
-        pick = PickBlocks(exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, *projections)
+        timeout_s = self._timeout_s(self._trips.get(peer, self._any_trip))
+        self._begun[exchange_id] = _Begun(peer, fraction, now, now + timeout_s)
+        pick = ev.PickBlocks(exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, *projections)
         return [*self._evict(), pick]
-
-    def slots_in_use(self, now: float) -> int:
-        """Returns the slots in use. An exchange with a slow peer does not count, so it cannot block the others."""
-        return sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:
         begun = self._begun.get(exchange_id)
@@ -219,10 +187,10 @@ class Exchanges:
             # The offer was never sent, so no answer can come, and the id need not be remembered.
             del self._begun[exchange_id]
             why = "its deadline passed before it was sent" if begun.given_up else "no block is free to be offered"
-            return [Forget(exchange_id), Emit("exchange_skipped", {"why": why})]
+            return [ev.Forget(exchange_id), Emit("exchange_skipped", {"why": why})]
         begun.sent, begun.sent_at = True, now
         header = Header(PayloadKind.OFFER, self._incarnation, exchange_id, step, stamp(now))
-        return [SendPayload(begun.peer, header, body)]
+        return [ev.SendPayload(begun.peer, header, body)]
 
     def on_answer(self, peer: bytes, header: Header, body: bytes) -> list[Effect]:
         """Applies an answer once per exchange, however late: the peer has already moved by the same amount.
@@ -236,37 +204,28 @@ class Exchanges:
             return [self._dropped("answer of a former start", peer, header.number)]
         begun = self._begun[header.number]
         begun.mixing, begun.deadline = True, math.inf
-        return [Apply(peer, header, body)]
+        return [ev.Apply(peer, header, body)]
 
-    def on_mixed(self, exchange_id: int, blocks: int, failed: int, now: float, momentum_mixed: int = 0) -> list[Effect]:
-        begun = self._begun.pop(exchange_id, None)
+    def on_mixed(self, event: ev.Mixed, now: float) -> list[Effect]:
+        begun = self._begun.pop(event.exchange_id, None)
         if begun is None:
             return []
         self.completed += 1
-        self.blocks_offered += blocks
+        self.blocks_offered += event.blocks
         self._backoffs.pop(begun.peer, None)
         self._measure(begun.peer, now - begun.began_at)
-        fields = {
-            "id": exchange_id,
-            "peer": begun.peer.hex()[:8],
-            "blocks": blocks,
-            "blocks_failed": failed,
-            "momentum_mixed": momentum_mixed,
-            "seconds": round(now - begun.began_at, 4),
-            "late": begun.given_up,
-        }
-        return [Emit("exchange_mixed", fields)]
+        fields = {"id": event.exchange_id, "peer": begun.peer.hex()[:8], **_block_counts(event)}
+        return [Emit("exchange_mixed", fields | {"seconds": round(now - begun.began_at, 4), "late": begun.given_up})]
 
     def is_backing_off(self, peer: bytes, now: float) -> bool:
         """Has `peer` refused an offer so recently that another one would be wasted?"""
-        return peer in self._backoffs and now < self._backoffs[peer][0]
+        return peer in self._backoffs and now < self._backoffs[peer].until
 
     def on_refusal(self, peer: bytes, exchange_id: int, code: str, now: float) -> list[Effect]:
         if not self.awaited_from(peer, exchange_id):
             return [self._dropped("refusal", peer, exchange_id)]
-        doubled_s = 2 * self._backoffs[peer][1] if peer in self._backoffs else self._config.min_s
-        backoff_s = min(self._config.backoff_max_s, doubled_s)
-        self._backoffs[peer] = now + backoff_s, backoff_s
+        first_s, max_s = self._config.min_s, self._config.backoff_max_s
+        self._backoffs.setdefault(peer, Backoff(min(first_s, max_s))).fail(now, max_s)
         return self._fail(exchange_id, code)
 
     def on_unreadable(self, exchange_id: int, code: str) -> list[Effect]:
@@ -310,11 +269,9 @@ class Exchanges:
             return [self._dropped("offer", peer, header.number)]
         if not able or is_busy or len(self._answering) >= ANSWERING_MAX:
             return self._refuse(peer, header.number, "BUSY" if able else "NOT_READY")
-        self._served[key] = None
-        while len(self._served) > SERVED_MAX:
-            self._served.popitem(last=False)
+        put_newest(self._served, key, None, SERVED_MAX)
         self._answering[peer, header.number] = header, lag(header.sent_at, now)
-        return [Respond(peer, header, body, self._crossing(peer), with_momentum)]
+        return [ev.Respond(peer, header, body, self._crossing(peer), with_momentum)]
 
     def _crossing(self, peer: bytes) -> tuple[int, ...]:
         """Returns our open offers to `peer` whose blocks must stay unchanged when we answer the peer's own offer.
@@ -329,29 +286,14 @@ class Exchanges:
             return ()
         return tuple(number for number, begun in self._begun.items() if begun.peer == peer and not begun.given_up)
 
-    def on_answer_ready(
-        self,
-        peer: bytes,
-        exchange_id: int,
-        body: bytes,
-        blocks: int,
-        failed: int,
-        step: int,
-        now: float,
-        momentum_mixed: int = 0,
-    ) -> list[Effect]:
+    def on_answer_ready(self, event: ev.AnswerReady, step: int, now: float) -> list[Effect]:
+        peer, exchange_id = event.peer, event.exchange_id
         header, offer_lag = self._answering.pop((peer, exchange_id))
         self.answered += 1
         # The offer's incarnation goes back, so that the peer can tell whether it has restarted since.
         answer = Header(PayloadKind.ANSWER, header.incarnation, exchange_id, step, stamp(now), offer_lag)
-        fields = {
-            "peer": peer.hex()[:8],
-            "id": exchange_id,
-            "blocks": blocks,
-            "blocks_failed": failed,
-            "momentum_mixed": momentum_mixed,
-        }
-        return [SendPayload(peer, answer, body), Emit("exchange_answered", fields)]
+        fields = {"peer": peer.hex()[:8], "id": exchange_id, **_block_counts(event)}
+        return [ev.SendPayload(peer, answer, event.body), Emit("exchange_answered", fields)]
 
     def on_offer_unreadable(self, peer: bytes, exchange_id: int, code: str) -> list[Effect]:
         self._answering.pop((peer, exchange_id), None)
@@ -361,7 +303,7 @@ class Exchanges:
 
     def _refuse(self, peer: bytes, exchange_id: int, code: str) -> list[Effect]:
         fields = {"peer": peer.hex()[:8], "id": exchange_id, "code": code}
-        return [Send(peer, Refusal(PayloadKind.OFFER, exchange_id, code)), Emit("offer_refused", fields)]
+        return [ev.Send(peer, Refusal(PayloadKind.OFFER, exchange_id, code)), Emit("offer_refused", fields)]
 
     def _give_up(self, exchange_id: int, why: str) -> list[Effect]:
         """Frees the slot and the blocks of an exchange; a late answer is still applied."""
@@ -369,16 +311,16 @@ class Exchanges:
         begun.given_up, begun.deadline = True, math.inf
         self.failed += 1
         fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": why}
-        return [GiveUp(exchange_id), Emit("exchange_failed", fields)]
+        return [ev.GiveUp(exchange_id), Emit("exchange_failed", fields)]
 
     def _fail(self, exchange_id: int, code: str) -> list[Effect]:
         """Closes an exchange for good: the peer has not moved, or we cannot learn how."""
         begun = self._begun.pop(exchange_id)
         if begun.given_up:
-            return [Forget(exchange_id)]
+            return [ev.Forget(exchange_id)]
         self.failed += 1
         fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": code}
-        return [Forget(exchange_id), Emit("exchange_failed", fields)]
+        return [ev.Forget(exchange_id), Emit("exchange_failed", fields)]
 
     def _evict(self) -> list[Effect]:
         """Forgets the oldest late exchange if there are more than LATE_MAX."""
@@ -387,21 +329,28 @@ class Exchanges:
             return []
         oldest = self._begun.pop(late[0])
         fields = {"id": late[0], "peer": oldest.peer.hex()[:8]}
-        return [Forget(late[0]), Emit("exchange_evicted", fields)]
+        return [ev.Forget(late[0]), Emit("exchange_evicted", fields)]
 
     def _dropped(self, what: str, peer: bytes, exchange_id: int) -> Emit:
         return Emit("exchange_dropped", {"what": what, "peer": peer.hex()[:8], "id": exchange_id})
 
     def _measure(self, peer: bytes, seconds: float) -> None:
-        self._any_trip.measure(seconds)
-        trip = self._trips.setdefault(peer, _RoundTrip(self._config))
-        trip.measure(seconds)
-        self._trips.move_to_end(peer)
-        while len(self._trips) > ROUND_TRIPS_MAX:
-            self._trips.popitem(last=False)
+        """Takes a round trip. After the first one its effect is limited, because the peer may have been paused."""
+        put_newest(self._trips, peer, self._trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
+        for trip in (self._any_trip, self._trips[peer]):
+            trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)
         self._update_round_trip()
 
+    def _timeout_s(self, trip: SmoothedTime) -> float:
+        """Returns how long to wait for an answer."""
+        config = self._config
+        return min(config.max_s, max(config.min_s, trip.overdue_s)) if trip.mean_s else config.first_s
+
     def _update_round_trip(self) -> None:
-        trips = [trip.round_trip_s for trip in self._trips.values()]
+        trips = [trip.mean_s for trip in self._trips.values()]
         self.round_trip_s = statistics.median_low(trips) if trips else 0.0
         self._overdue_s = statistics.median_low(trip.overdue_s for trip in self._trips.values()) if trips else math.inf
+
+
+def _block_counts(event: ev.Mixed | ev.AnswerReady) -> dict[str, int]:
+    return {"blocks": event.blocks, "blocks_failed": event.failed, "momentum_mixed": event.momentum_mixed}

@@ -85,9 +85,8 @@ def decide(
     else:
         every, why = every_steps, f"every {every_steps} steps as the experiment says"
     share = blocks or min(largest, max(config.blocks_min, figures.share * every))
-    slots = min(
-        figures.slots_max, 1 + math.ceil(2 * delay_steps / every)
-    )  # 1 more: some messages take longer than others
+    # One more slot, because some messages take longer than others.
+    slots = min(figures.slots_max, 1 + math.ceil(2 * delay_steps / every))
     pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
     pace = _within_cap(pace, figures, every_steps, blocks, config)
     pace = _within_window(pace, figures, every_steps, blocks, config)
@@ -109,10 +108,8 @@ def every_by_cpu(
 
     blocks: the fixed share of the model; None where an exchange may be smaller the more often it happens.
     """
-    step, cost = (
-        cpu_share * figures.step_cpu_s,
-        2 * config.loop_factor * figures.exchange_cpu_s / (1 + config.fixed_share),
-    )
+    step = cpu_share * figures.step_cpu_s
+    cost = 2 * config.loop_factor * figures.exchange_cpu_s / (1 + config.fixed_share)
     if step <= 0:
         return config.every_min
     most = _blocks_at_once(figures, config) if blocks is None else blocks

@@ -9,10 +9,10 @@ blocks: in bytes, one without momentum and with few bits would pass for a third 
 from __future__ import annotations
 
 import statistics
-from collections import OrderedDict
 from dataclasses import dataclass
 
 from gossip.protocol.exchanging.config import DEFAULTS, CreditConfig
+from gossip.protocol.interface.bookkeeping import put_newest
 from gossip.protocol.members.membership import Membership
 
 PEERS_MAX = 256
@@ -33,7 +33,7 @@ class OfferCredit:
     def __init__(self, membership: Membership, config: CreditConfig = DEFAULTS.credit) -> None:
         self._config = config
         self._membership = membership
-        self._peers: OrderedDict[bytes, _Peer] = OrderedDict()
+        self._peers: dict[bytes, _Peer] = {}
         self._own_blocks = 0.0
 
     def covers(self, key: bytes) -> bool:
@@ -42,10 +42,8 @@ class OfferCredit:
         if member is None:
             return True
         config = self._config
-        peer = self._peers.setdefault(key, _Peer(member.status.step, config.burst))
-        self._peers.move_to_end(key)
-        if len(self._peers) > PEERS_MAX:
-            self._peers.popitem(last=False)
+        peer = self._peers.get(key) or _Peer(member.status.step, config.burst)
+        put_newest(self._peers, key, peer, PEERS_MAX)
         made, peer.step = max(0, member.status.step - peer.step), member.status.step
         peer.steps, peer.offers = peer.steps + made, peer.offers + 1
         if peer.steps > config.memory_steps:

@@ -7,7 +7,7 @@ fixes stay as they are. Every node has a pace of its own.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from gossip.protocol.exchanging.config import ExchangeConfig
@@ -23,18 +23,8 @@ from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_ma
 from gossip.protocol.exchanging.queueing_delay import lag
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.token_bucket import TokenBucket
-from gossip.protocol.interface.events import (
-    Effect,
-    Emit,
-    Input,
-    Mixed,
-    PayloadReceived,
-    PickBlocks,
-    SendPayload,
-    SetPeriod,
-    StepsDone,
-    Traffic,
-)
+from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown
 
@@ -42,36 +32,25 @@ REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's c
 LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
 WEIGHT_MIN = 1e-6  # the weight of a peer whose connection is full of our exchanges
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
-PACED = (Traffic, LinkDown, PayloadReceived, Mixed)  # the inputs that `Pacing.on_input` measures
+PACED = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
 
+@dataclass(frozen=True, kw_only=True)  # as NodeSettings is, so that it fits
 class PaceSettings(Protocol):
     """The part of NodeSettings that pacing needs."""
 
-    @property
-    def every_steps(self) -> int: ...  # fixed, or the initial value for "auto"; blocks likewise
-    @property
-    def blocks(self) -> float: ...
-    @property
-    def is_every_free(self) -> bool: ...
-    @property
-    def are_blocks_free(self) -> bool: ...
-    @property
-    def average_momentum(self) -> str: ...  # "auto", "on" or "off"
-    @property
-    def momentum(self) -> float: ...  # the optimizer's coefficient
-    @property
-    def has_second_moments(self) -> bool: ...  # the optimizer is Adam
-    @property
-    def parameters(self) -> int: ...  # of the model; 0 if its size is only known from the first offer
-    @property
-    def bits(self) -> int: ...  # per parameter in an offer
-    @property
-    def upload_bytes_per_s(self) -> float: ...
-    @property
-    def is_streamed(self) -> bool: ...
-    @property
-    def thresholds(self) -> ExchangeConfig: ...
+    every_steps: int  # fixed, or the initial value for "auto"; blocks likewise
+    blocks: float
+    is_every_free: bool
+    are_blocks_free: bool
+    average_momentum: str  # "auto", "on" or "off"
+    momentum: float  # the optimizer's coefficient
+    has_second_moments: bool  # the optimizer is Adam
+    parameters: int  # of the model; 0 if its size is only known from the first offer
+    bits: int  # per parameter in an offer
+    upload_bytes_per_s: float
+    is_streamed: bool
+    thresholds: ExchangeConfig
 
 
 def first_period(every_steps: int) -> int:
@@ -104,8 +83,8 @@ class Pacing:
         if settings.is_streamed:
             self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
         self._busy_queue_s = thresholds.congestion.ours_target_s
-        self.bucket = TokenBucket(settings.upload_bytes_per_s, settings.thresholds.congestion)
-        self.windows = CongestionWindows(settings.thresholds.congestion)
+        self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
+        self.windows = CongestionWindows(thresholds.congestion)
         self.figures = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
         self._pinned_every = None if settings.is_every_free else settings.every_steps
         self._pinned_blocks = None if settings.are_blocks_free else settings.blocks
@@ -141,7 +120,7 @@ class Pacing:
 
     # -- Inputs --------------------------------------------------------------------------------------
 
-    def on_steps(self, done: StepsDone, now: float) -> list[Effect]:
+    def on_steps(self, done: ev.StepsDone, now: float) -> list[Effect]:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
@@ -152,23 +131,23 @@ class Pacing:
         self._measure(done, now)
         return self._reassess(now)
 
-    def on_input(self, event: Input, now: float) -> None:
+    def on_input(self, event: ev.Input, now: float) -> None:
         """Measures an input, before the rest of the node handles it and forgets a completed exchange."""
-        if isinstance(event, Traffic):
+        if isinstance(event, ev.Traffic):
             self.bucket.on_traffic(event.bytes_sent, now)
         elif isinstance(event, LinkDown):
             self.windows.forget(event.peer)
-        elif isinstance(event, PayloadReceived) and event.header.kind == PayloadKind.ANSWER:
+        elif isinstance(event, ev.PayloadReceived) and event.header.kind == PayloadKind.ANSWER:
             awaited = self._exchanges.awaited_from(event.peer, event.header.number)
             if awaited is not None:
                 self._on_answer(event, *awaited, now)
-        elif isinstance(event, Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
+        elif isinstance(event, ev.Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
             self._failed_share += (event.failed / max(1, event.blocks) - self._failed_share) / self._config.memory
 
     def on_effects(self, effects: list[Effect], now: float) -> None:
         """Counts the bytes of payloads that are sent, and learns what an offer of the whole model takes."""
         for effect in effects:
-            if type(effect) is SendPayload:
+            if type(effect) is ev.SendPayload:
                 self.bucket.spend(len(effect.body), now)
                 header = effect.header
                 share = self._exchanges.share_of(header.number) if header.kind == PayloadKind.OFFER else None
@@ -212,7 +191,7 @@ class Pacing:
             return blocks
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
 
-    def sends_moments(self, done: StepsDone) -> bool:
+    def sends_moments(self, done: ev.StepsDone) -> bool:
         """Should the next offer carry momentum, or Adam's second moments? done: the trainer's last report."""
         are_due = self._has_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
         return are_due or self.decision.with_momentum
@@ -236,7 +215,7 @@ class Pacing:
         much of the model as one large exchange would. steps: the trainer's steps in its last report.
         """
         self.is_wanted = False
-        for offer in (effect for effect in effects if isinstance(effect, PickBlocks)):
+        for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
             self._since_moments = 0 if offer.with_momentum else self._since_moments + 1
             self._begun_at_step = steps
             self._at_once += 1
@@ -272,7 +251,7 @@ class Pacing:
     def _momentum_cost(self) -> float:
         return MOMENTUM_COST if self.decision.with_momentum else 1.0
 
-    def _on_answer(self, event: PayloadReceived, sent_at: float, share: float, now: float) -> None:
+    def _on_answer(self, event: ev.PayloadReceived, sent_at: float, share: float, now: float) -> None:
         # Our own answers take about as many bytes as this one. A valid answer is never larger than its offer.
         whole = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
         self._answer_bytes = self._average(self._answer_bytes, whole)
@@ -287,7 +266,7 @@ class Pacing:
         ended = self._exchanges.completed + self._exchanges.answered
         return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= ended
 
-    def _measure(self, done: StepsDone, now: float) -> None:
+    def _measure(self, done: ev.StepsDone, now: float) -> None:
         ended = self._exchanges.completed + self._exchanges.answered
         if self._cpu_before is not None and ended > self._cpu_before[1]:
             cost = (done.exchange_cpu_s - self._cpu_before[0]) / (ended - self._cpu_before[1])
@@ -354,7 +333,7 @@ class Pacing:
         if period == self._period or is_as_good:
             return []
         self._period = period
-        return [SetPeriod(period)]
+        return [ev.SetPeriod(period)]
 
     def _are_close(self, a: float, b: float) -> bool:
         return max(a, b) <= self._config.change_min * min(a, b)

@@ -28,12 +28,8 @@ class Partners:
         busy: peers with an open exchange; one of them is chosen only if no other peer is able. weight: how often a
         peer is chosen compared with others; above 0.
         """
-        able = []
-        for peer in linked:
-            member = self._membership.members.get(peer)
-            if member is not None and member.state == State.ALIVE and is_trained(member):
-                able.append(peer)
-        taken = list(busy)
+        members, taken = self._membership.members, list(busy)
+        able = [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_trained(members[peer])]
         free = [peer for peer in able if peer not in taken]
         among = free or able
         return self._rng.choices(among, [weight(peer) for peer in among])[0] if among else None

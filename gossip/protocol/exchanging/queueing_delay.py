@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import OrderedDict, deque
+from collections import deque
 from dataclasses import dataclass
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
+from gossip.protocol.interface.bookkeeping import put_newest
 
 STAMPS_PER_S = 10_000
 STAMPS = 2**32  # stamps wrap around here, every five days; only differences are used
@@ -84,7 +85,7 @@ class QueueingDelay:
 
     def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
         self._config = config
-        self._peers: OrderedDict[bytes, _PeerDelays] = OrderedDict()  # the peer heard last comes last
+        self._peers: dict[bytes, _PeerDelays] = {}  # the peer heard last comes last
 
     def on_trip(self, peer: bytes, there: int, back: int, round_trip_s: float, now: float) -> bool:
         """Takes the raw delays of an answer. Returns False, and forgets the peer, if its stamps are impossible.
@@ -94,16 +95,14 @@ class QueueingDelay:
         if not -ROUNDING_S <= _signed_s(there + back) <= round_trip_s + ROUNDING_S:
             self.forget(peer)
             return False
-        delays = self._peers.pop(peer, None) or _PeerDelays((there, back), self._config)
+        delays = self._peers.get(peer) or _PeerDelays((there, back), self._config)
         ours_s, theirs_s = delays.take(there, back, now)
         if max(ours_s, theirs_s) > round_trip_s + ROUNDING_S:  # the peer's clock was set, or its process restarted
             delays = _PeerDelays((there, back), self._config)
             ours_s, theirs_s = delays.take(there, back, now)
         delays.recent.append((ours_s, theirs_s))
         delays.heard_at = now
-        self._peers[peer] = delays
-        while len(self._peers) > PEERS_MAX:
-            self._peers.popitem(last=False)
+        put_newest(self._peers, peer, delays, PEERS_MAX)
         return True
 
     def ours_s(self, now: float) -> float:

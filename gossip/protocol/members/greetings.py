@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from gossip.protocol.interface.bookkeeping import put_newest
 from gossip.protocol.interface.messages import GREETINGS_MAX, NO_GREETING, Feature, Greeting, Greetings, Thanks
 from gossip.protocol.members.membership import Membership
 
@@ -31,9 +32,7 @@ class PeerGreetings:
     def on_link_down(self, peer: bytes) -> None:
         greeting = self._linked.pop(peer, None)
         if greeting is not None and peer in self._membership.members:  # else it was a client
-            self._earlier[peer] = greeting
-            if len(self._earlier) > GREETINGS_MAX:
-                del self._earlier[next(iter(self._earlier))]
+            put_newest(self._earlier, peer, greeting, GREETINGS_MAX)
 
     def listed(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
         """The reply to a GreetingsRequest. thanks: by peer; version 0.3.0 tells its name only there."""

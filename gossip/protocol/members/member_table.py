@@ -98,6 +98,10 @@ class MemberTable(dict[bytes, Member]):
         """How many are alive, suspects included."""
         return len(self._living)
 
+    def state_of(self, key: bytes) -> State | None:
+        """None for a peer that is no member."""
+        return self[key].state if key in self else None
+
     def alive(self) -> Iterable[Member]:
         """Living members, oldest status first."""
         return self._living.values()

@@ -14,21 +14,9 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.events import Effect, Emit, Send
-from gossip.protocol.interface.messages import (
-    MEMBERS_MAX,
-    MEMBERS_WITH_SCORES_MAX,
-    UPDATES_MAX,
-    Ack,
-    Members,
-    News,
-    Phase,
-    Ping,
-    PingRequest,
-    State,
-    Status,
-    Update,
-)
+from gossip.protocol.interface.messages import UPDATES_MAX, Phase, State, Status, Update
 from gossip.protocol.members.late_refutations import LateRefutations
 from gossip.protocol.members.member import Member, is_leaf, is_trained
 from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, forgettable
@@ -151,20 +139,20 @@ class Membership:
         self.address = address
         self.incarnation = min(self.incarnation + 1, INCARNATION_MAX)
 
-    def sample(self, count: int, since: float = -math.inf) -> Members:
+    def sample(self, count: int, since: float = -math.inf) -> msg.Members:
         """Our own record, then up to `count` others, living ones first.
 
         since: leave out members without a model whose state has not changed since then.
         """
         own = self.status
         is_long = own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch
-        count = min(count, MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
+        count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
         news = (member for member in self.members.values() if member.since >= since or is_trained(member))
         others = sorted(news, key=lambda member: (member.state, member.key))
         living = [member for member in others if member.is_alive]
         if len(living) > count:
             others = self._rng.sample(living, count)
-        return Members((self.own_update(), *(member.update() for member in others[:count])))
+        return msg.Members((self.own_update(), *(member.update() for member in others[:count])))
 
     def next_deadline(self) -> float:
         suspects = self.members.suspects.values()
@@ -204,14 +192,13 @@ class Membership:
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
         """Send our own record. The peer becomes a member when it sends its own: a link alone does not make it one."""
-        return [Send(peer, News(self._updates_for(peer)))]
+        return [Send(peer, msg.News(self._updates_for(peer)))]
 
-    def on_link_closed(self, peer: bytes) -> list[Effect]:
+    def on_link_closed(self, peer: bytes) -> None:
         """Drop the probes of `peer`: without a link, a missing answer says nothing about it."""
         self._contact_at.pop(peer, None)
         self._listed_at.pop(peer, None)
         self._probes.forget(peer)
-        return []
 
     def on_link_broken(self, peer: bytes, now: float, reason: str) -> list[Effect]:
         """The connection ended unannounced, the earliest sign of a crash: suspect `peer`, and let others probe it."""
@@ -231,30 +218,30 @@ class Membership:
         is_newcomer = peer in self.members and self.members[peer].status.phase == Phase.JOINING
         since = self._listed_at.get(peer, -math.inf) if is_newcomer else -math.inf
         self._listed_at[peer] = now
-        return [Send(peer, self.sample(MEMBERS_MAX - 1, since))]
+        return [Send(peer, self.sample(msg.MEMBERS_MAX - 1, since))]
 
-    def on_ping(self, peer: bytes, message: Ping, now: float) -> list[Effect]:
+    def on_ping(self, peer: bytes, message: msg.Ping, now: float) -> list[Effect]:
         effects = self.on_updates(peer, message.updates, now)
-        return [*effects, Send(peer, Ack(message.number, self._updates_for(peer) if message.updates else ()))]
+        return [*effects, Send(peer, msg.Ack(message.number, self._updates_for(peer) if message.updates else ()))]
 
-    def on_ping_request(self, peer: bytes, message: PingRequest, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def on_ping_request(
+        self, peer: bytes, message: msg.PingRequest, now: float, linked: Iterable[bytes]
+    ) -> list[Effect]:
         effects = self.on_updates(peer, message.updates, now)
         if message.target in set(linked):
             effects += self._ping(message.target, now, on_behalf_of=(peer, message.number))
         return effects
 
-    def on_ack(self, peer: bytes, message: Ack, now: float) -> list[Effect]:
+    def on_ack(self, peer: bytes, message: msg.Ack, now: float) -> list[Effect]:
         self._probes.measure(peer, message.number, now)
         effects = self.on_updates(peer, message.updates, now)
         probe = self._probes.get(message.number)
-        if probe is None:
-            return effects
-        if peer != probe.target and peer not in (probe.helpers or ()):
+        if probe is None or (peer != probe.target and peer not in (probe.helpers or ())):
             return effects  # this peer was not asked
         del self._probes[message.number]
         if probe.on_behalf_of is not None:
             asker, number = probe.on_behalf_of
-            return [*effects, Send(asker, Ack(number, self._updates_for(asker)))]
+            return [*effects, Send(asker, msg.Ack(number, self._updates_for(asker)))]
         return effects + self._on_contact(probe.target, now)
 
     def ban(self, key: bytes, now: float) -> list[Effect]:
@@ -297,7 +284,7 @@ class Membership:
     def leave(self, linked: Iterable[bytes]) -> list[Effect]:
         """Tell all linked peers that we leave; they tell the others."""
         self._has_left = True
-        return [Send(peer, News((self.own_update(),))) for peer in linked]
+        return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
 
     def tell_now(self, linked: Iterable[bytes]) -> list[Effect]:
         """Send our own record to all linked peers now instead of with the next probes."""
@@ -313,7 +300,7 @@ class Membership:
         others = self.alive()
         if any(member.key not in linked for member in others) or sum(not member.address for member in others) > 1:
             return self.tell_now(linked)
-        return [Send(peer, News((self.own_update(),))) for peer in linked]
+        return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
 
     # -- Merging -------------------------------------------------------------------------------------
 
@@ -352,27 +339,21 @@ class Membership:
         self.members.hear(member, update, now, first_hand)
         if first_hand or newer:
             member.set_address(update.address)
+        # A reported death is only a suspicion.
+        state = State.SUSPECT if update.state == State.DEAD else STATES[update.state]
         if update.incarnation == member.incarnation:
-            return self._merge_state(member, update, now, first_hand)
-        if not first_hand and not newer:
+            # The higher state wins, so a report of life never revives a dead member.
+            if state <= member.state or (state == State.LEFT and not first_hand and member.state == State.DEAD):
+                return []
+            if state == State.SUSPECT and member.key in self._contact_at and now < member.cleared_at + SUSPICION_S:
+                return []  # we told it of the suspicion when we heard from it; its refutation is on the way
+        elif first_hand or newer:
+            # A higher incarnation, or a lower one from the peer itself: our belief is false or of an earlier process.
+            member.incarnation = update.incarnation
+            self.members.pending.set_remaining(member, self._retellings())
+        else:
             return []
-        # A higher incarnation, or a lower one from the peer itself: what we believed is false or of an earlier process.
-        member.incarnation = update.incarnation
-        self.members.pending.set_remaining(member, self._retellings())
-        return self._change(member, self._state_from(update), now, "said so itself" if first_hand else "reported")
-
-    def _merge_state(self, member: Member, update: Update, now: float, first_hand: bool) -> list[Effect]:
-        """At the same incarnation the higher state wins, so a report of life never revives a dead member."""
-        state = self._state_from(update)
-        if state <= member.state or (state == State.LEFT and not first_hand and member.state == State.DEAD):
-            return []
-        if state == State.SUSPECT and member.key in self._contact_at and now < member.cleared_at + SUSPICION_S:
-            return []  # we told it of the suspicion when we heard from it; its refutation is on the way
         return self._change(member, state, now, "said so itself" if first_hand else "reported")
-
-    def _state_from(self, update: Update) -> State:
-        """The state to adopt from `update`: a reported death is only a suspicion."""
-        return State.SUSPECT if update.state == State.DEAD else STATES[update.state]
 
     def _ignored(self, update: Update) -> Emit:
         return Emit("incarnation_ignored", {"peer": update.key.hex()[:8], "incarnation": update.incarnation})
@@ -383,7 +364,7 @@ class Membership:
         if member is None or member.state == State.ALIVE:
             return []
         # The peer may not know that it was suspected. Told so, it refutes by raising its incarnation.
-        tell = Send(peer, News((member.update(),)))
+        tell = Send(peer, msg.News((member.update(),)))
         if member.state != State.SUSPECT:
             return [tell]  # only its own higher incarnation brings it back
         member.cleared_at = now
@@ -429,7 +410,7 @@ class Membership:
 
         Dead and unknown peers are probed too if there is a link: their answer is what brings them back.
         """
-        able = [p for p in linked if p not in self.members or self.members[p].state != State.LEFT]
+        able = [p for p in linked if self.members.state_of(p) != State.LEFT]
         busy = {probe.target for probe in self._probes.values()}
         free = [peer for peer in able if peer not in busy]
         self._rng.shuffle(free)
@@ -446,19 +427,18 @@ class Membership:
         self._contact_at[target] = now
         number = self._probes.begin(target, now, on_behalf_of, target in self.members)
         updates = () if is_brief else self._updates_for(target)
-        return [Send(target, Ping(number, updates))]
+        return [Send(target, msg.Ping(number, updates))]
 
     def _on_probe_timeout(self, number: int, probe: Probe, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if probe.on_behalf_of is not None or probe.helpers is not None:
             del self._probes[number]
-            member = self.members.get(probe.target)
-            if probe.on_behalf_of is not None or member is None or member.state != State.ALIVE:
+            if probe.on_behalf_of is not None or self.members.state_of(probe.target) != State.ALIVE:
                 return []
-            return self._suspect(member, now, "no answer, directly or through others")
+            return self._suspect(self.members[probe.target], now, "no answer, directly or through others")
         able = [peer for peer in linked if peer != probe.target and self.is_alive(peer)]
         probe.helpers = tuple(self._rng.sample(able, min(INDIRECT_PROBES, len(able))))
         probe.deadline = now + self._probes.patience_s(probe.target)
-        return [Send(peer, PingRequest(number, probe.target, self._updates_for(peer))) for peer in probe.helpers]
+        return [Send(peer, msg.PingRequest(number, probe.target, self._updates_for(peer))) for peer in probe.helpers]
 
     def _updates_for(self, peer: bytes) -> tuple[Update, ...]:
         """Our own record, then changes still to be told (least told first), then statuses of other members.

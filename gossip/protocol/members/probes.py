@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from statistics import median_low
-from typing import Any
+
+from gossip.protocol.interface.bookkeeping import put_newest
 
 PROBE_INTERVAL_S = 1.0
 INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
@@ -50,8 +51,7 @@ class Probes(dict[int, Probe]):
         self._number = (self._number + 1) % 2**32
         self[self._number] = Probe(target, now + self.patience_s(target), on_behalf_of)
         if is_member:
-            self._asked[self._number] = target, now
-            _trim(self._asked)
+            put_newest(self._asked, self._number, (target, now), REMEMBERED_MAX)
         return self._number
 
     def patience_s(self, target: bytes) -> float:
@@ -60,9 +60,8 @@ class Probes(dict[int, Probe]):
         With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
         """
         round_trips_s = self._round_trips_s.get(target, ())
-        return max(
-            PROBE_TIMEOUT_S, PATIENCE * (median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s)
-        )
+        usual_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
+        return max(PROBE_TIMEOUT_S, PATIENCE * usual_s)
 
     def measure(self, peer: bytes, number: int, now: float) -> None:
         """Record the round trip of probe `number`, which `peer` has answered, perhaps long after the timeout."""
@@ -70,9 +69,8 @@ class Probes(dict[int, Probe]):
         if target != peer:
             return
         del self._asked[number]
-        round_trips_s = self._round_trips_s.pop(peer, ())
-        self._round_trips_s[peer] = (*round_trips_s[1 - ROUND_TRIPS :], min(now - asked_at, ROUND_TRIP_MAX_S))
-        _trim(self._round_trips_s)
+        earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS :]
+        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - asked_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
         self._shortest_s = min(map(min, self._round_trips_s.values()))
 
     def forget(self, target: bytes) -> None:
@@ -90,8 +88,3 @@ class Probes(dict[int, Probe]):
 
     def next_deadline(self) -> float:
         return min([probe.deadline for probe in self.values()]) if self else math.inf
-
-
-def _trim(remembered: dict[Any, Any]) -> None:
-    if len(remembered) > REMEMBERED_MAX:
-        del remembered[next(iter(remembered))]  # the oldest

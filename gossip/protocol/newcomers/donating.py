@@ -12,7 +12,7 @@ from collections import Counter
 from itertools import count
 
 from gossip.protocol.interface.events import Effect, Emit, ReadFragment, Send, SendPayload
-from gossip.protocol.interface.messages import Header, PayloadKind, Refusal, Update
+from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadKind, Refusal, Update
 from gossip.protocol.members.membership import Membership, is_trained
 
 JOINERS_MAX = 4  # newcomers served at once
@@ -33,16 +33,11 @@ class Donor:
         self._incarnation = incarnation
         self._membership = membership
         self._rng = rng
-        self._serving: list[tuple[bytes, int]] = []
+        self.serving: list[tuple[bytes, int]] = []  # fragments being prepared: for whom, and which
         self._asked_at: dict[bytes, float] = {}  # newcomer -> time of its last request; each entry is a slot
         self._named_at: dict[bytes, int] = {}  # member -> number of the refusal that named it last
         self._refusals = count(1)
         self._refused_in_debt_at = -math.inf  # last refusal because the upload cap was spent
-
-    @property
-    def serving(self) -> int:
-        """Number of fragments being prepared."""
-        return len(self._serving)
 
     @property
     def joiners(self) -> list[bytes]:
@@ -50,36 +45,29 @@ class Donor:
         return list(self._asked_at)
 
     def on_request(
-        self,
-        peer: bytes,
-        index: int,
-        able: bool,
-        now: float,
-        in_debt: bool = False,
-        *,
-        start: bytes = b"",
-        purpose: int = 0,
+        self, peer: bytes, request: FragmentRequest, able: bool, now: float, in_debt: bool = False
     ) -> list[Effect]:
         """able: this node holds a state itself. in_debt: its upload cap is spent; another donor may have bytes left."""
+        index, start = request.index, request.start
         if not able or index >= self._fragments:
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if able else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
         for_one, for_all = (DIFFERENCES_MAX, JOINERS_MAX * DIFFERENCES_MAX) if start else (FOR_ONE_MAX, SERVING_MAX)
-        if in_debt or not has_slot or self._in_work()[peer] >= for_one or len(self._serving) >= for_all:
+        if in_debt or not has_slot or self._in_work()[peer] >= for_one or len(self.serving) >= for_all:
             self._refused_in_debt_at = now if in_debt else self._refused_in_debt_at
             note = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
             return [note, self._refuse(peer, index, "BUSY")]
         self._asked_at[peer] = now
-        self._serving.append((peer, index))
-        return [ReadFragment(peer, index, start, purpose)]
+        self.serving.append((peer, index))
+        return [ReadFragment(peer, index, start, request.purpose)]
 
     def is_awaited(self, now: float) -> bool:
         """Was a newcomer refused lately because the upload cap was spent? It will ask again."""
         return now - self._refused_in_debt_at < SLOT_IDLE_S
 
     def on_ready(self, peer: bytes, index: int, body: bytes | None, step: int) -> list[Effect]:
-        self._serving.remove((peer, index))
+        self.serving.remove((peer, index))
         if body is None:
             return [self._refuse(peer, index, "NOT_FINITE")]
         header = Header(PayloadKind.FRAGMENT, self._incarnation, index, step)
@@ -113,7 +101,7 @@ class Donor:
         return tuple(member.update() for member in chosen)
 
     def _in_work(self) -> Counter[bytes]:
-        return Counter(peer for peer, _ in self._serving)
+        return Counter(peer for peer, _ in self.serving)
 
     def _free_slots(self, now: float) -> None:
         members, in_work = self._membership.members, self._in_work()

@@ -19,9 +19,10 @@ import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 
 from gossip.protocol.ending.stopping import has_ended
+from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
@@ -67,30 +68,21 @@ class _DonorRecord:
     asked: dict[int, float] = field(default_factory=dict)  # fragment -> time of the request, oldest first
     progress_at: float = 0.0  # when the last fragment came, or the first one was requested
     patience_s: float = 0.0  # 0 until its first fragment or timeout
-    fragment_s: float = 0.0  # time between its fragments, smoothed, and its deviation
-    deviation_s: float = 0.0
-    rest_until: float = -math.inf
-    rest_s: float = REST_FIRST_S
+    interval: SmoothedTime = field(default_factory=SmoothedTime)  # between its fragments
+    backoff: Backoff = field(default_factory=lambda: Backoff(REST_FIRST_S))
     is_distrusted: bool = False
     window: int = WINDOW
 
     def on_fragment(self, asked_at: float, now: float) -> None:
         """A fragment came: update the timeout, and end the back-off. The first one is timed from its request."""
-        seconds = now - max(asked_at, self.progress_at)
-        if self.fragment_s == 0.0:
-            self.fragment_s, self.deviation_s = seconds, seconds / 2
-        else:
-            self.deviation_s += (abs(seconds - self.fragment_s) - self.deviation_s) / 4
-            self.fragment_s += (seconds - self.fragment_s) / 8
-        patience_s = 2 * self.fragment_s + 4 * self.deviation_s
-        self.patience_s = min(PATIENCE_MAX_S, max(PATIENCE_MIN_S, patience_s))
-        self.progress_at, self.rest_until, self.rest_s = now, -math.inf, REST_FIRST_S
+        self.interval.measure(now - max(asked_at, self.progress_at))
+        self.patience_s = min(PATIENCE_MAX_S, max(PATIENCE_MIN_S, self.interval.overdue_s))
+        self.progress_at, self.backoff = now, Backoff(REST_FIRST_S)
 
-    def rest(self, now: float, rng: random.Random) -> None:
-        """Back off, twice as long each time. Jitter keeps many newcomers from returning at the same moment."""
-        if self.rest_until <= now:
-            self.rest_until = now + self.rest_s * rng.uniform(0.5, 1.5)
-            self.rest_s = min(REST_MAX_S, 2 * self.rest_s)
+    def back_off(self, now: float, rng: random.Random) -> None:
+        """Failures during a back-off do not prolong it."""
+        if self.backoff.until <= now:
+            self.backoff.fail(now, REST_MAX_S, rng)
 
 
 class Joiner:
@@ -116,8 +108,8 @@ class Joiner:
         self._missing = deque(index for index in range(fragments) if index not in self._audited)
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]  # who gave each fragment we have
         self._without_copy = fragments  # number of fragments that nobody has given yet
-        self._loading: dict[tuple[bytes, int], None] = {}
-        self._late: dict[tuple[bytes, int], None] = {}
+        self._loading: dict[tuple[bytes, int], bool] = {}
+        self._late: dict[tuple[bytes, int], bool] = {}
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
@@ -166,7 +158,7 @@ class Joiner:
         if self.is_done:
             return math.inf
         silences = [each.progress_at + self._patience_s(each) for each in self._donor_records.values() if each.asked]
-        rests = [record.rest_until for record in self._donor_records.values() if record.rest_until > self._ticked_at]
+        rests = [each.backoff.until for each in self._donor_records.values() if each.backoff.until > self._ticked_at]
         return min((self._ticked_at + CHECK_EVERY_S, *silences, *rests))
 
     # -- Inputs --------------------------------------------------------------------------------------
@@ -190,19 +182,21 @@ class Joiner:
 
     def on_members(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """The member table has changed: there may be new donors."""
-        return [] if self.is_done else self._compare_or_ask(now, linked)
+        return self._compare_or_ask(now, linked)
 
     def on_fragment(self, peer: bytes, header: Header, body: bytes, now: float) -> list[Effect]:
         index = header.number
         record = self._donor_records.get(peer)
         was_asked = record is not None and index in record.asked
-        is_late = (peer, index) in self._late
-        self._late.pop((peer, index), None)
-        effects = self._overtaken(peer, record, index) if record is not None and was_asked else []
+        is_late = self._late.pop((peer, index), False)
+        effects: list[Effect] = []
         if record is not None and was_asked:
+            # A link keeps the order, so the fragments of older requests were dropped.
+            older = list(takewhile(lambda each: each != index, record.asked))
+            effects += self._give_up(peer, older, "overtaken by a later one")
             record.on_fragment(record.asked.pop(index), now)
             if self._digests:
-                fitting = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.fragment_s))
+                fitting = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
                 record.window = max(WINDOW, min(DIFFERENCES_MAX, int(fitting)))
         if not (was_asked or is_late) or not self._needs(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
@@ -211,11 +205,11 @@ class Joiner:
         if index not in self._audited:
             for other in self._donor_records.values():
                 other.asked.pop(index, None)
-        self._loading[peer, index] = None
+        self._loading[peer, index] = True
         return [*effects, LoadFragment(peer, header, body, keep=index in self._audited)]
 
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        if self._loading.pop((peer, index), self) is self:
+        if not self._loading.pop((peer, index), False):
             return []  # requested by an earlier Joiner that was given up
         if not self._accuracies:
             self._accuracies = [each.status.accuracy for each in self._membership.members.values() if is_trained(each)]
@@ -233,13 +227,13 @@ class Joiner:
         record = self._donor_records.setdefault(peer, _DonorRecord())
         if record.asked.pop(index, None) is not None:
             self._ask_again(index)
-        record.rest(now, self._rng)
+        record.back_off(now, self._rng)
         return [Emit("donor_refused", {"peer": peer.hex()[:8], "code": code}), *self._compare_or_ask(now, linked)]
 
     def on_unreadable(self, peer: bytes, index: int, code: str, now: float) -> list[Effect]:
-        if self._loading.pop((peer, index), self) is self:
+        if not self._loading.pop((peer, index), False):
             return []
-        self._donor_records[peer].rest(now, self._rng)
+        self._donor_records[peer].back_off(now, self._rng)
         return self._lost(peer, index, code)
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
@@ -286,17 +280,14 @@ class Joiner:
         short = DONORS - len([peer for peer in linked if self._is_able(peer, now) and self._has_use_for(peer)])
         if short <= 0:
             return []
-        able = [
-            peer
-            for peer in self._membership.members
-            if peer not in linked and self._is_able(peer, now) and self._wants(peer)
-        ]
+        unlinked = (peer for peer in self._membership.members if peer not in linked)
+        able = [peer for peer in unlinked if self._is_able(peer, now) and self._wants(peer)]
         self._rng.shuffle(able)
         return sorted(able, key=lambda peer: peer not in self._named_in_refusal)[:short]
 
     def _is_able(self, peer: bytes, now: float) -> bool:
         record = self._donor_records.get(peer)
-        return self._may_give(peer) and (record is None or record.rest_until <= now)
+        return self._may_give(peer) and (record is None or record.backoff.until <= now)
 
     def _may_give(self, peer: bytes) -> bool:
         record, member = self._donor_records.get(peer), self._membership.members.get(peer)
@@ -338,7 +329,7 @@ class Joiner:
             donor = donors[turn % len(donors)]
             record = self._donor_records.setdefault(donor, _DonorRecord())
             # One request shows whether a new donor serves us. A slow one gets no more: they would delay its probes.
-            window = record.window if 0 < record.fragment_s < SLOW_S else 1
+            window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
             if len(record.asked) < window and self._wants(donor):
                 copies = [index for index in self._audited if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._missing.popleft()
@@ -394,32 +385,22 @@ class Joiner:
 
     def _patience_s(self, record: _DonorRecord) -> float:
         """A donor's own timeout. Without one, the longest of the measured donors, and PATIENCE_FIRST_S at most."""
-        measured = (each.patience_s for each in self._donor_records.values() if each.fragment_s)
+        measured = (each.patience_s for each in self._donor_records.values() if each.interval.mean_s)
         return record.patience_s or min(PATIENCE_FIRST_S, max(measured, default=math.inf))
 
     def _on_timeout(self, peer: bytes, record: _DonorRecord, now: float) -> list[Effect]:
-        asked, record.asked = record.asked, {}
         record.patience_s = min(PATIENCE_MAX_S, 2 * self._patience_s(record))
-        record.rest(now, self._rng)
-        for index in asked:
-            self._accept_late(peer, index)
-        return [effect for index in asked for effect in self._lost(peer, index, "no answer in time")]
+        record.back_off(now, self._rng)
+        return self._give_up(peer, list(record.asked), "no answer in time")
 
-    def _overtaken(self, peer: bytes, record: _DonorRecord, index: int) -> list[Effect]:
-        """Give up requests older than that for `index`: a link keeps the order, so their fragments were dropped."""
-        effects: list[Effect] = []
-        for earlier in list(record.asked):
-            if earlier == index:
-                break
-            del record.asked[earlier]
-            self._accept_late(peer, earlier)
-            effects += self._lost(peer, earlier, "overtaken by a later one")
-        return effects
-
-    def _accept_late(self, peer: bytes, index: int) -> None:
-        self._late[peer, index] = None
-        if len(self._late) > LATE_MAX:
-            del self._late[next(iter(self._late))]
+    def _give_up(self, peer: bytes, indices: list[int], why: str) -> list[Effect]:
+        """Ask for these fragments again, but accept them from `peer` if they still come."""
+        for index in indices:
+            del self._donor_records[peer].asked[index]
+            self._late[peer, index] = True
+            if len(self._late) > LATE_MAX:
+                del self._late[next(iter(self._late))]
+        return [effect for index in indices for effect in self._lost(peer, index, why)]
 
     def _ask_again(self, index: int) -> None:
         if index not in self._audited:
@@ -443,7 +424,7 @@ class Joiner:
     def _pass_over(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
         """Discard all that `peer` gave, and ask others for a while."""
         self._doubts += 1
-        self._donor_records[peer].rest_until = now + DOUBTED_S
+        self._donor_records[peer].backoff.until = now + DOUBTED_S
         fields = {"peer": peer.hex()[:8], "fragments": self._discard(peer), "accuracy": round(accuracy, 4)}
         return [Emit("donor_doubted", fields)]
 
@@ -452,8 +433,7 @@ class Joiner:
         gone = [index for index, copies in enumerate(self._copies) if peer in copies]
         for index in gone:
             self._copies[index].remove(peer)
-            if index not in self._audited:
-                self._missing.append(index)
+            self._ask_again(index)
             self._without_copy += not self._copies[index]
         self._complete_since = math.inf
         return len(gone)

@@ -77,7 +77,7 @@ class Resuming:
 
     def choose(self, now: float) -> Source:
         """The source of our state. UNDECIDED until a member that trains is heard, or nobody is left to wait for."""
-        told = self._progress.told()
+        told = self._progress.clock.told()
         if told is None and self._waits_for and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
@@ -86,7 +86,7 @@ class Resuming:
     def is_overtaken(self, reading: tuple[float, float]) -> bool:
         """Is the swarm far ahead after all? reading: our clock before the last message, which may have moved it."""
         self.is_open = self.is_open and not self._is_far(reading, self._saved_at)
-        told = self._progress.told() if self.is_open else None
+        told = self._progress.clock.told() if self.is_open else None
         return told is not None and self._is_far(told, reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:

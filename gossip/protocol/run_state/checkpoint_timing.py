@@ -32,11 +32,6 @@ class CheckpointTiming:
         self._is_urgent = False
         self._reported: dict[str, None] = {}  # kinds of failure since the last success
 
-    @property
-    def under_way(self) -> int:
-        """Number of saves under way."""
-        return int(self._is_under_way)
-
     def next_deadline(self) -> float:
         return self._due_at
 

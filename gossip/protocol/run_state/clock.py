@@ -40,12 +40,12 @@ class SwarmClock:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._speed = Speed()
+        self.speed = Speed()
         self._others = Contributions(membership)
-        self._samples = 0.0
+        self.samples = 0.0  # that all members together have trained on
         self._reported = 0.0  # the same without those that our trainer has probably made since its last report
         self._own_reported = 0  # our own count when `_reported` was computed
-        self._run_s = 0.0
+        self.run_s = 0.0  # how long the run has gone on, without pauses
         self._offset = 0.0  # of the sum: what was done before our clock began to count
         self._correction = 0.0  # of the sum, by the median, so far
         self._own_base = 0
@@ -63,26 +63,17 @@ class SwarmClock:
         self._missed_s = 0.0  # in which others may have trained without us: the run time may jump by so much
         self._at = 0.0
 
-    @property
-    def samples(self) -> float:
-        return self._samples
-
     def samples_with(self, own_samples: int) -> float:
         """Returns `samples` for a caller that knows our own count, so that it need not be estimated."""
-        return self._reported + own_samples - self._own_reported if self.has_begun else self._samples
+        return self._reported + own_samples - self._own_reported if self.has_begun else self.samples
 
     def has_reached(self, samples: int) -> bool:
         """Have so many been trained on? Our own count only once they are reported: the trainer may have stalled."""
-        return (self._reported if self.has_begun else self._samples) >= samples
-
-    @property
-    def run_s(self) -> float:
-        """How long the run has gone on, without pauses."""
-        return self._run_s
+        return (self._reported if self.has_begun else self.samples) >= samples
 
     def samples_per_s(self, now: float) -> float:
         """Returns the speed of the whole swarm. In a small one a member of unknown speed counts as fast as we are."""
-        members, own = self._membership.members, self._speed.per_s(now)
+        members, own = self._membership.members, self.speed.per_s(now)
         if self._membership.cut_off_from:
             return own
         if len(members) > ASKED:
@@ -91,7 +82,7 @@ class SwarmClock:
 
     def samples_by(self, now: float) -> float:
         """Returns an estimate of `samples` at `now`, without a recount."""
-        return self._samples + (now - self._at) * self._swarm_per_s
+        return self.samples + (now - self._at) * self._swarm_per_s
 
     @property
     def possible_per_s(self) -> float:
@@ -104,12 +95,12 @@ class SwarmClock:
         It is at least 1 after FIRST_READING_S: the first step may take a minute, and newcomers need somebody's clock.
         """
         if not self.has_begun:
-            return {"swarm_samples": min(int(self._samples), COUNT_MAX), "run_s": self._run_s}
+            return {"swarm_samples": min(int(self.samples), COUNT_MAX), "run_s": self.run_s}
         has_reading = not (self.is_provisional or (self._is_stepping and self._others.are_unjudged))
-        reading = max(int(self._samples), int(self._run_s > FIRST_READING_S)) if has_reading else 0
-        swarm = {"swarm_samples": min(reading, COUNT_MAX), "run_s": self._run_s}
-        rate = self._speed.per_s(now) if self._is_stepping else 0.0
-        return swarm | {"samples": self._speed.samples, "samples_per_s": min(rate, 1e11)}
+        reading = max(int(self.samples), int(self.run_s > FIRST_READING_S)) if has_reading else 0
+        swarm = {"swarm_samples": min(reading, COUNT_MAX), "run_s": self.run_s}
+        rate = self.speed.per_s(now) if self._is_stepping else 0.0
+        return swarm | {"samples": self.speed.samples, "samples_per_s": min(rate, 1e11)}
 
     def told(self) -> tuple[float, float] | None:
         """Returns the lower medians of the trained members' samples and run times; None without such members."""
@@ -127,12 +118,12 @@ class SwarmClock:
         The same reports are the entries' bases, so nothing counts twice. Another `begin` never sets the clock back.
         """
         if self.has_begun:
-            self._floor = self._samples, self._run_s
+            self._floor = self.samples, self.run_s
         elif self._without_own is not None:  # the checkpoint knows our own count, which the clock had only guessed
             saved, exact = self._floor[0], self._without_own + own_samples
             self._floor = exact, self._floor[1]
-            self._samples = self._samples if self._samples > saved else exact
-        self._speed.restart(own_samples, now)
+            self.samples = self.samples if self.samples > saved else exact
+        self.speed.restart(own_samples, now)
         self._take_over(now)
         self.has_begun = self._is_stepping = True
         self.is_provisional = 0 < self._begun_from < MAJORITY
@@ -143,39 +134,34 @@ class SwarmClock:
         self._begun_from = len(trained)
         rates = self._rates(self._membership.panel(ASKED), now, own=self.has_begun)
         told = [rate for rate in rates if rate > 0]
-        self._speed.initial_per_s = lower_median(told) if len(told) > 1 else 0.0  # a single one may be a lie
+        self.speed.initial_per_s = lower_median(told) if len(told) > 1 else 0.0  # a single one may be a lie
         self._others.ordinary_per_s = lower_median(rates) if len(rates) > 1 else 0.0
         if trained:
-            self._run_s = self._others.run_s = max(self._floor[1], self._run_s_of(trained, now))
+            self.run_s = self._others.run_s = max(self._floor[1], self._run_s_of(trained, now))
             swarm_per_s = sum(map(self._others.believed_rate, trained))
-            self._samples = max(self._floor[0], lower_median(self._read(trained, swarm_per_s, now)))
+            self.samples = max(self._floor[0], lower_median(self._read(trained, swarm_per_s, now)))
             self._others.begin_anew(now)
         else:  # what we last heard, from members that are gone by now
-            self._samples, self._run_s = max(self._floor[0], self._samples), max(self._floor[1], self._run_s)
-            self._others.run_s = self._run_s
+            self.samples, self.run_s = max(self._floor[0], self.samples), max(self._floor[1], self.run_s)
+            self._others.run_s = self.run_s
             self._others.begin(now)
-        self._offset, self._reported = self._samples - self._others.samples, self._samples
+        self._offset, self._reported = self.samples - self._others.samples, self.samples
         self._correction = 0.0
-        self._own_base = self._own_reported = self._speed.samples
+        self._own_base = self._own_reported = self.speed.samples
 
     def _correct_start(self, now: float) -> None:
         """Sets a newcomer's clock anew where it began with the reports of one or two members and others differ."""
         reports = self._trained()
         if len(reports) > self._begun_from:
-            off_s = abs(self._run_s - self._run_s_of(reports, now))
-            off = abs(self._samples - lower_median(m.status.swarm_samples for m in reports))
+            off_s = abs(self.run_s - self._run_s_of(reports, now))
+            off = abs(self.samples - lower_median(m.status.swarm_samples for m in reports))
             if off_s > PROVISIONAL_S or off > 2 * PROVISIONAL_S * self._swarm_per_s + self._under_way(reports):
                 self._take_over(now)
         self.is_provisional = len(reports) < MAJORITY and now < self._begun_at + PROVISIONAL_S
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """step_samples: how many of them belong to one step; 0 if that is unknown."""
-        self._speed.on_count(own_samples, now, step_samples)
-
-    @property
-    def has_long_steps(self) -> bool:
-        """Is each of our steps worth a recount?"""
-        return self._speed.has_long_steps
+        self.speed.on_count(own_samples, now, step_samples)
 
     def stop(self) -> None:
         """This node trains no more."""
@@ -184,20 +170,20 @@ class SwarmClock:
     def pause(self, now: float) -> None:
         """Stops the run time and the count of our own samples until `resume`."""
         self.advance(now, at_once=True)
-        self._speed.initial_per_s = self._speed.per_s(now)
+        self.speed.initial_per_s = self.speed.per_s(now)
         self._is_stepping, self._paused_at = False, now
 
     def resume(self, now: float) -> None:
         if self._paused_at is None:
             return
         self.advance(now, at_once=True)
-        self._speed.restart(self._speed.samples, now)
+        self.speed.restart(self.speed.samples, now)
         self._is_stepping, self._paused_at, self._resumed_at = True, None, now
 
     def on_stall(self, seconds: float) -> None:
         """This process stood still for so long, until now. Call it before anything else learns of the time."""
         self._at += seconds
-        self._speed.on_stall(seconds)
+        self.speed.on_stall(seconds)
         self._others.on_stall(seconds)
         self._membership.members.on_stall(seconds)
         if self._paused_at is None:
@@ -221,7 +207,7 @@ class SwarmClock:
         asked = [] if self._membership.cut_off_from else self._membership.panel(ASKED)
         trained = [member for member in asked if has_reading(member)]
         self._advance_run(trained, elapsed_s, now)
-        self._others.run_s = self._run_s
+        self._others.run_s = self.run_s
         self._others.judge_by(lower_median(self._rates(asked, now, own=True)), elapsed_s, self._is_stepping)
         if self.is_provisional:
             self._correct_start(now)
@@ -231,19 +217,19 @@ class SwarmClock:
     # -- Samples ---------------------------------------------------------------------------------------
 
     def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
-        own = self._speed.samples - self._own_base
-        guess, swarm_per_s = (self._speed.since_report(now), self._speed.per_s(now)) if self._is_stepping else (0, 0.0)
+        own = self.speed.samples - self._own_base
+        guess, swarm_per_s = (self.speed.since_report(now), self.speed.per_s(now)) if self._is_stepping else (0, 0.0)
         self._others.count(elapsed_s, now)
         total = own + self._others.samples  # including members that we only met before a restart
         swarm_per_s += self._others.per_s
-        here = max(self._samples, self._offset + self._correction + total + guess)
+        here = max(self.samples, self._offset + self._correction + total + guess)
         median = lower_median((here, *self._read(trained, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         done = swarm_per_s * elapsed_s
         correction = _correction_to(here, median, DEAD_BAND_S * swarm_per_s + self._under_way(trained), done)
         self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
-        reported, self._own_reported = self._offset + self._correction + total, self._speed.samples
-        self._reported, self._samples = max(self._reported, reported), max(self._samples, reported + guess)
+        reported, self._own_reported = self._offset + self._correction + total, self.speed.samples
+        self._reported, self.samples = max(self._reported, reported), max(self.samples, reported + guess)
 
     def _read(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
         """Returns what the clocks of these members read now."""
@@ -265,10 +251,10 @@ class SwarmClock:
         rates = [m.status.samples_per_s for m in asked if is_stepping(m)]
         if not own or not self._is_stepping:
             return rates  # a newcomer cannot compare them with its own speed, so those that are still 0 count too
-        if self._speed.is_measured:
-            rates.append(self._speed.per_s(now))
+        if self.speed.is_measured:
+            rates.append(self.speed.per_s(now))
         known = [rate for rate in rates if rate > 0]
-        return known if self._speed.is_measured or len(known) > 1 else []
+        return known if self.speed.is_measured or len(known) > 1 else []
 
     def _trained(self) -> list[Member]:
         return [m for m in self._membership.panel(ASKED) if has_reading(m)]
@@ -277,8 +263,8 @@ class SwarmClock:
         """Before `begin`: follows the clocks of trained members or, without any, of those that have left."""
         known = [member for member in self._membership.panel(ASKED) if member.status.phase != Phase.JOINING]
         trained = self._trained()
-        self._samples = max(self._floor[0], lower_median(m.status.swarm_samples for m in trained or known))
-        self._run_s = max(self._floor[1], lower_median(m.status.run_s for m in trained or known))
+        self.samples = max(self._floor[0], lower_median(m.status.swarm_samples for m in trained or known))
+        self.run_s = max(self._floor[1], lower_median(m.status.run_s for m in trained or known))
 
     # -- Time ------------------------------------------------------------------------------------------
 
@@ -295,25 +281,25 @@ class SwarmClock:
         """Advances the run time, drawn to the median of what members told us themselves; relayed news is too old."""
         if self._paused_at is not None:
             return
-        here = self._run_s + elapsed_s
+        here = self.run_s + elapsed_s
         read = [_run_s_now(m, now) for m in trained if m.is_first_hand and m.heard_at > self._resumed_at]
         if self._missed_s and (behind_s := lower_median(read) - here) > RUN_DEAD_BAND_S:
             jump_s = min(behind_s, self._missed_s)
             here, self._missed_s = here + jump_s, self._missed_s - jump_s
         correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S, elapsed_s)
-        self._run_s = max(self._run_s, here + correction)
+        self.run_s = max(self.run_s, here + correction)
 
     # -- Checkpoints -----------------------------------------------------------------------------------
 
     def notes(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
-        exact = {"without_own": self._reported - self._speed.samples} if self.has_begun else {}
-        return {"samples": self._samples, "run_s": self._run_s, **exact, **self._others.notes()}
+        exact = {"without_own": self._reported - self.speed.samples} if self.has_begun else {}
+        return {"samples": self.samples, "run_s": self.run_s, **exact, **self._others.notes()}
 
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
         self._others.restore(notes)
-        self._floor = self._samples, self._run_s = float(notes["samples"]), float(notes["run_s"])
+        self._floor = self.samples, self.run_s = float(notes["samples"]), float(notes["run_s"])
         self._without_own = float(notes["without_own"]) if "without_own" in notes else None
 
 

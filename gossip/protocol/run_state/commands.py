@@ -110,11 +110,6 @@ class Commands:
         return max(command.sequence for command in self._held.values()) if self._held else 0
 
     @property
-    def held(self) -> int:
-        """How many registers are written."""
-        return len(self._held)
-
-    @property
     def is_paused(self) -> bool:
         return self._name_in("run") == "pause"
 
@@ -142,10 +137,6 @@ class Commands:
         return [command for command in self._held.values() if command.name == BAN]
 
     @property
-    def rollbacks(self) -> int:
-        return sum(command.name == ROLLBACK for command in self._held.values())
-
-    @property
     def all(self) -> tuple[Command, ...]:
         return tuple(self._held.values())
 
@@ -165,7 +156,7 @@ class Commands:
 
     def on_command(self, peer: bytes, command: Command, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """A verified command: keep it and pass it on, or say why not."""
-        fields: dict[str, Any] = {
+        fields = {
             "sequence": command.sequence,
             "name": command.name,
             "value": command.value,
@@ -268,27 +259,18 @@ class _Told:
     wait_s: float = TELL_AGAIN_S  # until it is sent the same again
 
 
-@dataclass(slots=True)
-class _Allowance:
-    left: float
-    since: float
-
-
 class Checks:
     """Limits the signature checks per linked peer: CHECKS_AT_ONCE, then CHECKS_PER_S."""
 
     def __init__(self) -> None:
-        self._by_peer: dict[bytes, _Allowance] = {}
+        self._by_peer: dict[bytes, tuple[float, float]] = {}  # checks left, and when they were counted
 
     def take(self, peer: bytes, now: float) -> bool:
         """Count one check for `peer`. False if it has used up its share."""
-        allowance = self._by_peer.setdefault(peer, _Allowance(CHECKS_AT_ONCE, now))
-        allowance.left = min(CHECKS_AT_ONCE, allowance.left + (now - allowance.since) * CHECKS_PER_S)
-        allowance.since = now
-        if allowance.left < 1:
-            return False
-        allowance.left -= 1
-        return True
+        left, since = self._by_peer.get(peer, (CHECKS_AT_ONCE, now))
+        left = min(CHECKS_AT_ONCE, left + (now - since) * CHECKS_PER_S)
+        self._by_peer[peer] = (left - 1 if left >= 1 else left), now
+        return left >= 1
 
     def forget(self, peer: bytes) -> None:
         self._by_peer.pop(peer, None)

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossip.protocol.ending.early_stopping import CONVERGED, EarlyStopping, Measured
+from gossip.protocol.ending.early_stopping import CONVERGED, EarlyStopping
 from gossip.protocol.ending.stopping import FOLLOWED, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
@@ -36,7 +36,7 @@ class RunProgress:
         self._membership = membership
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
-        self._clock = SwarmClock(membership)
+        self.clock = SwarmClock(membership)
         self._stopping = Stopping(membership, target_accuracy, plateau)
         self.early = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0
@@ -47,12 +47,12 @@ class RunProgress:
     @property
     def samples(self) -> int:
         """How many samples all nodes together have trained on."""
-        return int(self._clock.samples)
+        return int(self.clock.samples)
 
     @property
     def run_s(self) -> float:
         """How long the run has gone on, without pauses."""
-        return self._clock.run_s
+        return self.clock.run_s
 
     @property
     def fraction(self) -> float:
@@ -61,7 +61,7 @@ class RunProgress:
 
     def fraction_with(self, own_samples: int) -> float:
         """Returns `fraction` by our trainer's present count. It is exact for a member that is alone."""
-        return self.share((self._clock.samples_with(own_samples), self._clock.run_s))
+        return self.share((self.clock.samples_with(own_samples), self.clock.run_s))
 
     @property
     def training_members(self) -> int:
@@ -74,22 +74,13 @@ class RunProgress:
 
     def while_s(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, a short time."""
-        per_s = max(self._clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
+        per_s = max(self.clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
         return seconds * per_s * self.early.speed_up
-
-    @property
-    def possible_per_s(self) -> float:
-        """How many samples one member can process per second, at most; 0 while nobody can say."""
-        return self._clock.possible_per_s
 
     @property
     def reading(self) -> tuple[float, float]:
         """The clock as we read it: the swarm's samples, and seconds of run time."""
-        return self._clock.samples, self._clock.run_s
-
-    def told(self) -> tuple[float, float] | None:
-        """Returns the clock as members with a trained model read it (medians); None without any."""
-        return self._clock.told()
+        return self.clock.samples, self.clock.run_s
 
     def share(self, reading: tuple[float, float]) -> float:
         """Returns the progress that belongs to a reading of the clock, by the run's present length."""
@@ -112,7 +103,7 @@ class RunProgress:
     @property
     def may_be_over(self) -> bool:
         """Is the run over by a newcomer's clock, which has heard too few others to be believed yet?"""
-        return self._clock.is_provisional and not self._end and self.fraction >= 1.0
+        return self.clock.is_provisional and not self._end and self.fraction >= 1.0
 
     @property
     def wants_end(self) -> bool:
@@ -123,40 +114,29 @@ class RunProgress:
 
     def begin(self, own_samples: int, now: float) -> None:
         """This node has a model of the swarm and begins to train: it takes over the swarm's position in the run."""
-        self._clock.begin(own_samples, now)
+        self.clock.begin(own_samples, now)
         self._end = ""  # judged anew: until now we only knew what others said
         self._evaluations = max(self._evaluations, self._evaluations_due())
         self._judge(now)
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Takes the number of samples that our own trainer has processed since the run began, and those of one step."""
-        self._clock.on_steps(own_samples, now, step_samples)
-        by_now = self.share((self._clock.samples_by(now), self._clock.run_s))
-        # At once where an evaluation or the end is due, so that a run of one second, too, ends at the right time.
+        self.clock.on_steps(own_samples, now, step_samples)
+        by_now = self.share((self.clock.samples_by(now), self.clock.run_s))
+        # At once after a long step, and where an evaluation or the end is due, so that a run of one second, too,
+        # ends at the right time.
         is_due = int(by_now * EVALUATIONS) > self._evaluations or (by_now >= 1.0 and not self._end)
-        self.advance(now, at_once=self._clock.has_long_steps or is_due)
+        self.advance(now, at_once=self.clock.speed.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
         """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
         self._stopping.on_evaluation(accuracy, balanced)
         self._judge(now)
 
-    def on_common_evaluation(self, accuracy: float, loss: float, steps: int) -> None:
-        """Takes an evaluation of the common model after so many steps of our own, in a run that may end early."""
-        self.early.on_evaluation(Measured(accuracy, loss, steps))
-
     def advance(self, now: float, at_once: bool = False) -> None:
         """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
-        if self._clock.advance(now, at_once):
+        if self.clock.advance(now, at_once):
             self._judge(now)
-
-    def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long, until now: that is no run time, unless others have trained in it."""
-        self._clock.on_stall(seconds)
-
-    def on_missed(self, seconds: float) -> None:
-        """We have waited alone for so long. Others, cut off from us, may have trained."""
-        self._clock.on_missed(seconds)
 
     def follow_others(self, now: float) -> None:
         """The others have ended the run, and we cannot go on without them: it is over, even without a majority."""
@@ -165,22 +145,22 @@ class RunProgress:
 
     def stop(self, now: float) -> None:
         """This node trains no more: the run is over, or the node leaves."""
-        self._clock.stop()
+        self.clock.stop()
         self._has_stopped = True
         self.tell(now)
 
     def pause(self, now: float) -> None:
         """Stops the run time and the count of our own samples until `resume`."""
-        self._clock.pause(now)
+        self.clock.pause(now)
         self.tell(now)
 
     def resume(self, now: float) -> None:
-        self._clock.resume(now)
+        self.clock.resume(now)
         self.tell(now)
 
     def tell(self, now: float) -> None:
         """Writes the clock's reading, and whether we want the run to end, into our status."""
-        self._membership.set_status(wants_end=self.wants_end, **self._clock.status_fields(now))
+        self._membership.set_status(wants_end=self.wants_end, **self.clock.status_fields(now))
 
     def evaluation_is_due(self) -> bool:
         """Returns True EVALUATIONS times per run, evenly spaced: time for an evaluation."""
@@ -195,11 +175,11 @@ class RunProgress:
     def notes(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
         own = {"stopping": self._stopping.notes(), "looks": self._evaluations}
-        return self._clock.notes() | self.early.notes() | own
+        return self.clock.notes() | self.early.notes() | own
 
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
-        self._clock.restore(notes)
+        self.clock.restore(notes)
         self.early.restore(notes)
         self._stopping.restore(notes["stopping"])
         self._evaluations = int(notes["looks"])
@@ -220,20 +200,20 @@ class RunProgress:
         return ended > 1 and not any(map(is_stepping, members))
 
     def _judge(self, now: float) -> None:
-        if self._clock.has_begun and not self._has_stopped:
+        if self.clock.has_begun and not self._has_stopped:
             self.early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
         if self._follows_others:
             self._end = self._end or FOLLOWED
-        elif self._clock.is_provisional and not self._have_others_ended():
+        elif self.clock.is_provisional and not self._have_others_ended():
             self._end = ""
-        elif not self._end or not self._clock.has_begun:
-            if self._clock.has_reached(self.samples_total):
+        elif not self._end or not self.clock.has_begun:
+            if self.clock.has_reached(self.samples_total):
                 self._end = f"all {self.samples_total:,} samples have been trained on"
-            elif self._clock.run_s >= self._time_s:
+            elif self.clock.run_s >= self._time_s:
                 self._end = f"its time limit of {self._time_s:g} s has passed"
             elif self.is_cooling_down and self.fraction >= 1.0:
                 self._end = CONVERGED
             else:
-                self._end = self._stopping.verdict(votes_itself=self._clock.has_begun, now=now)
+                self._end = self._stopping.verdict(votes_itself=self.clock.has_begun, now=now)
         self.tell(now)

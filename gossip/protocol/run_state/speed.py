@@ -17,7 +17,7 @@ class Speed:
         self._at = self._gap_s = 0.0  # time of the last report, and between the last two
         self._step_samples = 0.0  # samples in one step, where known
         self._is_single = False  # the last report was of one step
-        self._has_counted = False
+        self.is_measured = False  # stays true after a pause: `initial_per_s` is then the speed measured before it
         self._reports: deque[tuple[float, int]] = deque()  # (time, samples) of reports within SPEED_OVER_S
 
     def restart(self, samples: int, now: float) -> None:
@@ -25,7 +25,7 @@ class Speed:
         self._reports = deque([(now, samples)])
 
     def on_count(self, samples: int, now: float, step_samples: float = 0.0) -> None:
-        self._has_counted, self._step_samples = True, step_samples
+        self.is_measured, self._step_samples = True, step_samples
         self._is_single = samples - self.samples <= step_samples
         self._gap_s, self._at, self.samples = now - self._at, now, samples
         while len(self._reports) > 1 and self._reports[1][0] <= now - SPEED_OVER_S:
@@ -37,10 +37,6 @@ class Speed:
         """This process stood still for so long: the trainer was no slower for that."""
         self._at += seconds
         self._reports = deque((at + seconds, samples) for at, samples in self._reports)
-
-    @property
-    def is_measured(self) -> bool:
-        return self._has_counted  # still true after a pause: `guess` is then the speed measured before it
 
     @property
     def has_long_steps(self) -> bool:

@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from gossip.protocol.interface.bookkeeping import put_newest
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import KEY_BYTES, Command, SwarmKey
 from gossip.protocol.members.membership import Membership
@@ -107,9 +108,7 @@ class SwarmKeys:
     def on_heard(self, peer: bytes, now: float) -> None:
         """A message came from `peer`. It is met once it has said over its own link that it is a member."""
         if peer not in self.met and peer in self._membership.members:
-            self.met[peer] = round(self._unix_s + now, 3)
-            if len(self.met) > MET_MAX:
-                del self.met[next(iter(self.met))]
+            put_newest(self.met, peer, round(self._unix_s + now, 3), MET_MAX)
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
         """`peer` was let in, or lets us in: it may have the latest key.

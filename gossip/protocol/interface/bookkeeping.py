@@ -1,0 +1,52 @@
+"""What several parts of a node keep for each peer: a back-off, a smoothed answer time, a place in a bounded table."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import dataclass
+from typing import TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def put_newest(table: dict[K, V], key: K, value: V, limit: int) -> None:
+    """Makes this the last entry of `table`, and drops the first one if there are then more than `limit`."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > limit:
+        del table[next(iter(table))]
+
+
+@dataclass(slots=True)
+class Backoff:
+    """Exponential back-off: the wait before the next attempt doubles with each failure."""
+
+    wait_s: float  # after the next failure
+    until: float = -math.inf  # no attempt before then
+
+    def fail(self, now: float, wait_max_s: float, jitter: random.Random | None = None) -> None:
+        """jitter: keeps nodes that have failed together from returning at the same moment."""
+        self.until = now + self.wait_s * (jitter.uniform(0.5, 1.5) if jitter else 1.0)
+        self.wait_s = min(wait_max_s, 2 * self.wait_s)
+
+
+@dataclass(slots=True)
+class SmoothedTime:
+    """How long answers take, estimated as TCP estimates a round trip (RFC 6298); 0 before the first measurement."""
+
+    mean_s: float = 0.0
+    deviation_s: float = 0.0
+
+    def measure(self, seconds: float) -> None:
+        if self.mean_s == 0.0:
+            self.mean_s, self.deviation_s = seconds, seconds / 2
+        else:
+            self.deviation_s += (abs(seconds - self.mean_s) - self.deviation_s) / 4
+            self.mean_s += (seconds - self.mean_s) / 8
+
+    @property
+    def overdue_s(self) -> float:
+        """The time within which nearly all answers come."""
+        return 2 * self.mean_s + 4 * self.deviation_s
