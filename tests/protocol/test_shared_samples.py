@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip.protocol.chunks.shared_samples import ALL_BYTES_MAX, PATIENCE_S, SharedSamples, digest_of
 from gossip.protocol.interface.events import Effect, Send, SendPayload, TakeShared
-from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SharedList, SharedRequest
+from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX, SharedList, SharedRequest
 
 A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
 PARCEL = bytes(range(250)) * 400  # four pieces
@@ -70,3 +70,17 @@ def test_memory_is_bounded_whatever_is_promised() -> None:
     digests = {effect.message.digest for (effect,) in asked if isinstance(effect.message, SharedRequest)}
     assert len(digests) * SHARED_BYTES_MAX <= ALL_BYTES_MAX
     assert len(PARCEL) > 3 * PIECE_BYTES
+
+
+def test_listing_parcels_again_with_larger_sizes_does_not_lift_the_bound() -> None:
+    node, digests = SharedSamples((), 0), [bytes([number]) * 16 for number in range(20)]
+    for size in (1, SHARED_BYTES_MAX):
+        node.on_list(A, SharedList(tuple((digest, size) for digest in digests)), 0.0)
+    assert sum(node._sizes.values()) <= ALL_BYTES_MAX
+
+
+def test_more_parcels_than_one_list_holds_are_told_in_several() -> None:
+    """Parcels stay when their owners leave. A list that is too long raises, which would end the node."""
+    parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
+    lists = [effect.message for effect in SharedSamples(parcels, 0).on_link_up(B)]
+    assert [digest for each in lists for digest, _ in each.parcels] == list(map(digest_of, parcels))

@@ -56,7 +56,8 @@ class SharedSamples:
         return math.inf if self._arriving is None else self._arriving.asked_at + PATIENCE_S
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
-        return [Send(peer, self._list([*self._here]))] if self._here else []
+        here = list(self._here)
+        return [Send(peer, self._list(here[first : first + SHARED_MAX])) for first in range(0, len(here), SHARED_MAX)]
 
     def on_link_down(self, peer: bytes, now: float) -> list[Effect]:
         for sources in self._sources.values():
@@ -70,8 +71,8 @@ class SharedSamples:
         if message.class_sums and (peer in self._sums or len(self._sums) < SHARED_MAX):
             self._sums[peer] = message.class_sums
         for digest, size in message.parcels:
-            is_known = digest in self._sizes
-            if digest not in self._here and (is_known or sum(self._sizes.values()) + size <= ALL_BYTES_MAX):
+            growth = size - self._sizes.get(digest, 0)
+            if digest not in self._here and (growth <= 0 or sum(self._sizes.values()) + growth <= ALL_BYTES_MAX):
                 self._sizes[digest] = size
                 self._sources.setdefault(digest, {})[peer] = None
         return self._ask(now)
