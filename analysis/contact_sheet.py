@@ -6,10 +6,11 @@ python analysis/contact_sheet.py OUT.png [--recipe glyphs] [--columns 24] [--dat
 from pathlib import Path
 
 import click
+from script import main_of
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
-from gossip.ui.contact_sheet import contact_sheet
+from gossip.ui.contact_sheet import contact_sheet, legible
 
 
 @click.command()
@@ -21,8 +22,11 @@ def main(out: Path, recipe: str, columns: int, data_dir: str) -> None:
     """Write the first training images of every class to OUT."""
     found = find_recipe(recipe)
     dataset = load_dataset(found, data_dir)
-    contact_sheet(dataset.train_images, dataset.train_labels, found.classes, columns).save(out)
+    names, legend = legible(found.classes)
+    contact_sheet(dataset.train_images, dataset.train_labels, names, columns).save(out)
+    if legend:
+        print(legend)
 
 
 if __name__ == "__main__":
-    main()
+    main_of(main)

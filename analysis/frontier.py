@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import picture_file, save, sheet
+from lab import OUT, save, sheet
 from script import Argument, ArgumentParser, Option, main_of, markdown, table
 
 from gossip.errors import SpecError
@@ -135,7 +135,7 @@ def main() -> None:
     options = ArgumentParser(
         __doc__,
         rows=Argument(nargs="+", type=Path, metavar="ROWS.json"),
-        out=Option(None, "draw it: a .png, .svg or .pdf", type=picture_file),
+        out=OUT,
         markdown=Option(False, "print the tables as Markdown"),
     ).parse_args()
     found = worlds(read_rows(options.rows))

@@ -6,7 +6,7 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import Any
 
@@ -72,6 +72,8 @@ def main_of(command: Callable[[], object]) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except (GossipError, OSError) as error:
         sys.exit(str(error))
+    except BrokenExecutor:
+        sys.exit("a worker process was killed or crashed, perhaps for lack of memory; free some, and run this again")
 
 
 def pool(workers: int = 0) -> ProcessPoolExecutor:
@@ -91,14 +93,25 @@ def line_of(row: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} {float(f'{v:.4g}') if isinstance(v, float) else v}" for name, v in row.items())
 
 
-def report(rows: Iterable[Mapping[str, Any]], as_json: bool = False, **more: Any) -> None:
-    """Print each row as it comes. With `as_json` that goes to standard error, and `{"rows": [...], **more}` follows."""
+def print_rows(rows: Iterable[Mapping[str, Any]], as_json: bool) -> list[Mapping[str, Any]]:
+    """Print each row as it comes, and return all. They go to standard error where JSON is to follow."""
     found = []
     for row in rows:
-        found.append(dict(row))
+        found.append(row)
         print(line_of(row), file=sys.stderr if as_json else sys.stdout, flush=True)
+    return found
+
+
+def report(rows: Iterable[Mapping[str, Any]], as_json: bool = False, key: str | None = "rows", **more: Any) -> None:
+    """Print each row as it comes, and with `as_json` then `{key: [...], **more}`; without a key, the plain list."""
+    found = print_rows(rows, as_json)
     if as_json:
-        print(strict_json({"rows": found, **more}))
+        print(strict_json({key: found, **more} if key else found))
+
+
+def show(result: Mapping[str, Any], as_json: bool, rows: Iterable[Mapping[str, Any]] = ()) -> None:
+    """Print a finished result as JSON, or as text: these rows of it, or else all of it in one line."""
+    print(strict_json(result) if as_json else "\n".join(map(line_of, rows or [result])))
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

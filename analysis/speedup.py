@@ -31,7 +31,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import picture_file, save, sheet
+from lab import OUT, save, sheet
 from script import Argument, ArgumentParser, Option, main_of, table
 from time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
 
@@ -203,7 +203,7 @@ def main() -> None:
         same_data=Option(False, "leave out the question of more data"),
         compare=Option([], "others, with the same data", metavar="METHOD"),
         keep=Option(None, "of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
-        out=Option(None, "draw it: a .png, .svg or .pdf", type=picture_file),
+        out=OUT,
         json=False,
     )
     options = parser.parse_args()

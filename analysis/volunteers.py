@@ -12,7 +12,6 @@ Bytes that keep the swarm together are those of the virtual seconds: real hours 
 """
 
 import argparse
-import json
 import random
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from pathlib import Path
 
 from grid import Row
 from lab import OUT, save, sheet
-from script import ArgumentParser, Option, line_of, main_of, progress, report
+from script import ArgumentParser, Option, line_of, main_of, progress, show
 from workloads import experiment_of
 
 from gossip.engine import Workers
@@ -135,10 +134,7 @@ def main() -> None:
     warm_up()
     crowds = {"volunteers come and go": False, "machines stay": True}
     curves = {label: list(Crowd(given, stays=stays).play()) for label, stays in crowds.items()}
-    if given.json:
-        print(json.dumps(curves))
-    else:
-        report({"swarm": label, **points[-1]} for label, points in curves.items())
+    show(curves, given.json, [{"swarm": label, **points[-1]} for label, points in curves.items()])
     if given.out:
         draw(curves, given.out)
 

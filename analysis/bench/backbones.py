@@ -14,8 +14,6 @@ pictures. "ratio" is the median over the turns of onnxruntime's time divided by 
     OPENBLAS_NUM_THREADS=1 python analysis/bench/backbones.py [--turns 9] [NAME ...]
 """
 
-import resource
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
@@ -26,6 +24,7 @@ import numpy as np
 from grid import Row
 from script import Argument, ArgumentParser, main_of, report
 from timing import paired
+from usage import peak_mb
 
 from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.backbones.extractor import Extractor
@@ -41,9 +40,9 @@ def random_pictures(backbone: Backbone, cores: int) -> np.ndarray:
     return np.random.default_rng(0).integers(0, 256, (count, *backbone.shape), np.uint8)
 
 
-def peak_mb(name: str) -> float:
+def memory_mb(name: str) -> float:
     Extractor(BACKBONES[name]).features_of_all(random_pictures(BACKBONES[name], available_cores()))
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6
+    return peak_mb()
 
 
 def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], np.ndarray]:
@@ -86,7 +85,7 @@ def main() -> None:
         parser.error(f"no backbone {', '.join(sorted(unknown))}; expected {', '.join(BACKBONES)}")
     # On Linux a child's peak starts at this process's, so this comes before anything is loaded here.
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as children:
-        peaks = {name: children.submit(peak_mb, name).result() for name in names}
+        peaks = {name: children.submit(memory_mb, name).result() for name in names}
     for name in names:
         print(f"{name}, {available_cores()} cores: memory {peaks[name]:.0f} MB")
         report(measure(BACKBONES[name], given.turns))

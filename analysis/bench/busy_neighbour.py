@@ -22,6 +22,7 @@ import zmq
 from bare_exchange import random_sides
 from grid import Row, grid
 from script import ArgumentParser, main_of, report, some_of
+from usage import repeat
 from workloads import random_trainer
 
 from gossip.codec.answer import decode_answer, encode_answer
@@ -49,31 +50,22 @@ def communication(parameters: int) -> Iterator[Callable[[], None]]:
         yield turn
 
 
-def period(work: Callable[[], object], clock: Callable[[], float]) -> np.ndarray:
-    """Repeat `work` for PERIOD_S. Returns the milliseconds of each call, by that clock."""
-    until, ends = time.monotonic() + PERIOD_S, [clock()]
-    while time.monotonic() < until:
-        work()
-        ends.append(clock())
-    return 1e3 * np.diff(ends)
-
-
 def measure(rounds: int, model: str) -> Row:
     trainer, quiet_ms, beside_ms, gaps, gaps_alone = random_trainer(model), [], [], [], []
     with communication(trainer.model.dim) as turn, ThreadPoolExecutor(1) as thread:
         trainer.step()  # the first calls load kernels
         turn()
         for _ in range(rounds):
-            quiet_ms.append(period(trainer.step, time.thread_time).mean())
-            busy = thread.submit(period, turn, time.monotonic)
-            beside_ms.append(period(trainer.step, time.thread_time).mean())
+            quiet_ms.append(1e3 * repeat(trainer.step, PERIOD_S, time.thread_time).mean())
+            busy = thread.submit(repeat, turn, PERIOD_S)
+            beside_ms.append(1e3 * repeat(trainer.step, PERIOD_S, time.thread_time).mean())
             gaps.extend(busy.result())
-            gaps_alone.extend(thread.submit(period, turn, time.monotonic).result())
+            gaps_alone.extend(thread.submit(repeat, turn, PERIOD_S).result())
     low, cost, high = np.quantile(np.divide(beside_ms, quiet_ms), [0.25, 0.5, 0.75]).tolist()
     row = {"cost": cost, "spread": (low, high), "turns_per_s": len(gaps) / (rounds * PERIOD_S)}
     row |= {"step_cpu_ms": np.median(quiet_ms), "step_cpu_ms_beside": np.median(beside_ms)}
     for name, found in (("gap_ms", gaps), ("alone_gap_ms", gaps_alone)):
-        row[f"{name}_p99"], row[f"{name}_longest"] = np.quantile(found, [0.99, 1.0])
+        row[f"{name}_p99"], row[f"{name}_longest"] = 1e3 * np.quantile(found, [0.99, 1.0])
     return row
 
 

@@ -10,7 +10,6 @@ in float64, eight numbers at a time, which float32 could not do exactly. memcpy 
 three times as fast as that of 40 MB.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -19,7 +18,7 @@ import _paths  # noqa: F401
 import numpy as np
 from bare_exchange import exchange, random_sides
 from grid import Row, grid
-from script import ArgumentParser, main_of, report
+from script import ArgumentParser, main_of, show
 from timing import seconds_of
 
 from gossip.codec.offer import offer_blocks_max
@@ -108,16 +107,13 @@ def whole_exchange(fraction: float) -> Row:
         j.x[:] -= drift[number % 2]
         costs.append(exchange(i, j, fraction))
     asking, answering = 1e3 * np.median([(c.asking_s, c.answering_s) for c in costs[50:]], 0)  # ranges settle at first
-    return {"asking_ms": asking, "answering_ms": answering, "failed_share": i.mixer.statistics().failed_share_recent}
+    return {"asking_ms": asking, "answering_ms": answering, "failed_share": i.mixer.counts.failed_share}
 
 
 def main() -> None:
     given = ArgumentParser(__doc__, json=False).parse_args()
     rows, exchanges = list(grid(speeds, parameters=SIZES)), list(grid(whole_exchange, fraction=FRACTIONS))
-    if given.json:
-        print(json.dumps({"kernels": rows, "exchanges": exchanges}))
-    else:
-        report(rows + exchanges)
+    show({"kernels": rows, "exchanges": exchanges}, given.json, rows + exchanges)
 
 
 if __name__ == "__main__":

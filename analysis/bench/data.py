@@ -18,7 +18,6 @@ arrival, swarm and memory need root: they use network namespaces and control gro
 """
 
 import io
-import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -31,7 +30,7 @@ import data_memory
 import numpy as np
 from grid import Row, scratch
 from PIL import Image
-from script import ArgumentParser, Option, line_of, main_of
+from script import ArgumentParser, Option, main_of, show
 
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
@@ -79,7 +78,7 @@ def main() -> None:
     if given.kills:
         found |= data_kills.preparing(source_of("caltech101-subset"), SIDE, given.kills)
         found |= data_kills.downloading(source_of("mnist"), given.kills)
-    print(json.dumps(found) if given.json else line_of(found))
+    show(found, given.json)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ import hashlib
 import math
 import os
 import subprocess
-import time
 from pathlib import Path
 
 import _paths  # noqa: F401
@@ -12,6 +11,7 @@ import msgspec
 import numpy as np
 from grid import Row, scratch
 from live_swarm import calling
+from usage import repeat
 from workloads import experiment_of
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
@@ -60,10 +60,7 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # all of it is read before the clock runs
         sampler._next_round()
         sampler.load()
-    began = time.monotonic()
-    while time.monotonic() < began + seconds:
-        trainer.step()
-    return (trainer.steps - 1) / (time.monotonic() - began)
+    return 1 / repeat(trainer.step, seconds).mean()
 
 
 def _limited(command: tuple[str, ...], folder: Path) -> bytes:

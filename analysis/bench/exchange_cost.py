@@ -12,7 +12,6 @@ events. Needs Linux.
 from __future__ import annotations
 
 import contextlib
-import json
 import tempfile
 import time
 from collections import defaultdict
@@ -20,7 +19,7 @@ from pathlib import Path
 
 import _paths  # noqa: F401
 from live_swarm import growth, thread_cpu_s
-from script import Argument, ArgumentParser, Option, line_of, main_of, progress
+from script import Argument, ArgumentParser, Option, main_of, progress, show
 
 import gossip
 from gossip.errors import GossipError
@@ -71,7 +70,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         gossip.train(given.spec, changes, nodes=given.nodes, folder=folder, data_dir=given.data_dir, on_progress=poll)
     rows = {name: row_of(own) for name, own in sorted(readings.items()) if len(own) > 1}
-    print(json.dumps({"nodes": rows}) if given.json else "\n".join(f"{name}: {line_of(rows[name])}" for name in rows))
+    show({"nodes": rows}, given.json, [{"node": name} | row for name, row in rows.items()])
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ import _paths  # noqa: F401
 import numpy as np
 import whole_runs
 from grid import Row, scratch
-from script import ArgumentParser, Option, line_of, main_of
+from script import ArgumentParser, Option, main_of, print_rows
 from timing import seconds_of
 from workloads import TABLE_LAYERS, dataset_of, experiment_of, trainer_of
 
@@ -173,11 +173,9 @@ def rows_of(given: Namespace) -> Iterator[Row]:
 def main() -> None:
     only, changes = Option("", "runs whose name has these words in it"), Option([], "NAME=VALUE", action="extend")
     given = ArgumentParser(__doc__, steps=3_000, only=only, set=changes, json=False).parse_args()
-    config, rows = with_overrides(HealthConfig(), parse_overrides(given.set)), []
+    config = with_overrides(HealthConfig(), parse_overrides(given.set))
     with patch("gossip.training.trainer.Health", partial(Health, config=config)):
-        for row in rows_of(given):
-            rows.append(row)
-            print(line_of(row), file=sys.stderr if given.json else sys.stdout, flush=True)
+        rows = print_rows(rows_of(given), given.json)
     if given.json:
         print(json.dumps(rows))
     sys.exit(not all(row.get("is_right", True) for row in rows))

@@ -13,7 +13,6 @@ Routers are Linux in network namespaces, 40 ms apart. Needs root, nftables and m
 
 from __future__ import annotations
 
-import json
 import statistics
 import time
 from collections import Counter
@@ -23,7 +22,7 @@ import _paths  # noqa: F401
 from homelab import Host, internet
 from live_swarm import GLYPHS, PATIENCE_S, Lab, growth, since
 from processes import GossipProcess, wait_until
-from script import ArgumentParser, Option, line_of, main_of
+from script import ArgumentParser, Option, main_of, show
 
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
 SIX_HOMES = ("masquerade", "rst", "double") * 2
@@ -91,7 +90,7 @@ def main() -> None:
     if given.seconds < 10:
         parser.error(f"--seconds {given.seconds:g}: expected at least 10, so that each node reports several times")
     rows, seven = [row_of(case, given.tries) for case in given.cases], shares(given.seconds)
-    print(json.dumps({"rows": rows, "seven": seven}) if given.json else "\n".join(map(line_of, [*rows, seven])))
+    show({"rows": rows, "seven": seven}, given.json, [*rows, seven])
 
 
 if __name__ == "__main__":

@@ -18,7 +18,6 @@ with 32 kB in flight, and uses a quarter of the link in the first minute.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import time
@@ -32,7 +31,7 @@ import numpy as np
 from live_swarm import HERE, PATIENCE_S, Lab, calling, growth, since
 from netlab import NoMachinesError, machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, line_of, main_of, progress
+from script import ArgumentParser, Option, main_of, progress, show
 
 from gossip.__main__ import main as gossip_main
 from gossip.codec.offer import offer_blocks_max
@@ -187,7 +186,7 @@ def main() -> None:
             hosts, cap = [HERE, HERE], ("--upload", "100 mbit/s")
         members = lab.swarm(SPEC, hosts, *cap, program=calling(gossip_with_large_model, given.parameters))
         found = measure(members, given.parameters, given.seconds)
-    print(json.dumps(found) if given.json else line_of(found))
+    show(found, given.json)
 
 
 if __name__ == "__main__":

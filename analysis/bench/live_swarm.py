@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +22,6 @@ from _paths import CHECKOUT
 from homelab import NO_PROXIES, Host
 from netlab import Machine
 from processes import ENDLESS, GossipProcess, wait_until
-from script import report
 
 from gossip.commands.owner import tell_swarm
 from gossip.errors import GossipError, NetworkError
@@ -78,9 +77,9 @@ class Lab(contextlib.ExitStack):
         """Call a script's function in a new process, whose `result` is its value. All values travel as JSON."""
         return self.start(name, host=host, program=calling(function, *arguments))
 
-    def run(self, *words: str, host: Place = HERE) -> None:
-        """`gossip WORDS`, to its end. Raises GossipError if it fails."""
-        process = self.start(words[0], *words, host=host)
+    def run(self, *words: Any, **more: Any) -> None:
+        """`gossip WORDS`, to its end. more: as for `start`. Raises GossipError if it fails."""
+        process = self.start(words[0], *words, **more)
         if process.wait(PATIENCE_S):
             raise GossipError(process.story())
 
@@ -163,20 +162,12 @@ def thread_cpu_s(pid: int) -> dict[int, float]:
     return {int(file.parent.name): int(file.read_text().split()[0]) / 1e9 for file in files}
 
 
-def report_list(rows: Iterable[Mapping[str, Any]], as_json: bool) -> None:
-    """`report` for the scripts whose JSON is a plain list."""
-    if as_json:
-        print(json.dumps(list(rows)))
-    else:
-        report(rows)
-
-
 def _pause_at_once(run: str) -> None:
     """`gossip pause`, started before the node, which therefore trains ahead for only about 0.01 s."""
     wait_until(Path(run, "swarm.json").exists, PATIENCE_S, "the first node")
     while True:
         with contextlib.suppress(NetworkError):  # it does not answer yet
-            return tell_swarm("pause", "", run, None, as_json=False)
+            return tell_swarm("pause", "", run, None)
 
 
 def _as_user_error(kind: object, error: BaseException | None, trace: object) -> None:

@@ -3,11 +3,10 @@
 status: of a run that is over, with --megabytes of events from four nodes: `gossip status` in a process of its own,
 the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
 second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
-their memory is the mean (Linux only).
+their memory is the mean, and "own" is the part that a node shares with no other process.
 listing: the board's first list of --runs finished runs. --jobs and --nodes size the queue and the swarm.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -17,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
+import numpy as np
+import psutil
 from grid import Row, scratch
-from script import Argument, ArgumentParser, line_of, main_of
+from script import Argument, ArgumentParser, main_of, show
 
 from gossip.apps.board.run_state import OpenRuns
 from gossip.apps.queue.scheduler import POLL_EVERY_S, Capacity, Scheduler
@@ -88,11 +89,12 @@ def nodes(folder: Path, count: int) -> Row:
         launcher.start()
         seconds = time.monotonic() - began
         pids = [child.process.pid for child in launcher.children.values() if child.is_ready]
-        resident, own = (sum(column) / len(pids) for column in zip(*map(memory_mb, pids), strict=True))
+        memory = [psutil.Process(pid).memory_full_info() for pid in pids]
     finally:
         for name in launcher.children:
             launcher.kill(name)
         launcher.end_all()
+    resident, own = np.mean([(each.rss, each.uss) for each in memory], 0) / 1e6
     return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
 
 
@@ -113,13 +115,6 @@ def queue(folder: Path, jobs: int) -> Row:
         return {"idle_core_share": idle / POLL_EVERY_S, "changed_cpu_s": cpu_s(scheduler.poll)}
 
 
-def memory_mb(pid: int) -> tuple[float, float]:
-    """Resident memory of a process, and the part that it shares with no other."""
-    lines = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="utf-8").splitlines()[1:]
-    kb = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines)}
-    return kb["Rss"] / 1e3, (kb["Private_Clean"] + kb["Private_Dirty"]) / 1e3
-
-
 def main() -> None:
     what = Argument(choices=["status", "queue", "nodes", "listing"])
     given = ArgumentParser(
@@ -133,7 +128,7 @@ def main() -> None:
     }[given.what]
     with scratch() as folder:
         found = measure(folder, size)
-    print(json.dumps(found) if given.json else line_of(found))
+    show(found, given.json)
 
 
 if __name__ == "__main__":

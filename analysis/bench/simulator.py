@@ -7,31 +7,22 @@ operation, not a thousand joins. Seconds are CPU time of this process, which use
 
 import cProfile
 import gc
-import json
 import pstats
-import resource
 import time
 from contextlib import nullcontext
 
 import _paths  # noqa: F401
 import numpy as np
 from grid import Row
-from script import ArgumentParser, Option, main_of, report
+from scale_law import swarm_of
+from script import ArgumentParser, Option, main_of, show
 from simulated import simulate
 from timing import seconds_of
+from usage import peak_mb
 from workloads import experiment_of
 
 from gossip.sim.conditions import PRESETS
-from gossip.sim.machine import Timing
-from gossip.sim.network import NetworkModel
-from gossip.sim.swarm import SimSwarm, SwarmSettings
-
-STEP_S, EVERY_STEPS = 0.01, 100  # an exchange a second
-SETTLE_S = 12.0  # virtual: links are made, and deadlines spread out
-
-
-def peak_mb() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+from gossip.sim.swarm import SimSwarm
 
 
 def counts(swarm: SimSwarm) -> np.ndarray:
@@ -42,12 +33,8 @@ def counts(swarm: SimSwarm) -> np.ndarray:
 
 def talk(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) -> Row:
     """Time `virtual_s` seconds of a swarm whose links are made."""
-    swarm = SimSwarm(1, SwarmSettings(every_steps=EVERY_STEPS, checkpoint_every_s=60.0), NetworkModel())
-    swarm.is_checked, swarm.events_kept = is_checked, 0
-    for number in range(nodes):
-        swarm.add(f"n{number}", pace=Timing(STEP_S))
-    swarm.acquaint()
-    swarm.run(SETTLE_S)
+    swarm = swarm_of(nodes)
+    swarm.is_checked = is_checked
     before = counts(swarm)
     gc.collect()
     gc.disable()
@@ -87,10 +74,7 @@ def main() -> None:
     rows = [talk(nodes, seconds, is_checked=checked, with_profile=given.profile) for checked in (False, True)]
     sizes = [(8, 50, 32)] if given.quick else [(64, 400, 128), (1_000, 100, 32)]
     trained = [learn(*size) for size in sizes if given.learn]
-    if given.json:
-        print(json.dumps({"talk": rows, "learn": trained}))
-    else:
-        report(rows + trained)
+    show({"talk": rows, "learn": trained}, given.json, rows + trained)
 
 
 if __name__ == "__main__":

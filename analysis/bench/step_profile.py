@@ -9,13 +9,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections import Counter
 from pathlib import Path
 
 import _paths  # noqa: F401
 from numba.core.registry import cpu_target
 from script import ArgumentParser, main_of
+from usage import repeat
 from workloads import random_trainer
 
 KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after so many bytes
@@ -51,9 +51,7 @@ def profile(preset: str, batch: int, seconds: float) -> Counter[str]:
         record = ["perf", "record", "-q", "-e", "cpu-clock", "-o", samples, "-p", str(os.getpid())]
         with subprocess.Popen([*record, "--", "sleep", str(seconds)]) as perf:
             while perf.poll() is None:
-                began = time.monotonic()
-                while time.monotonic() < began + 0.1:
-                    trainer.step()
+                repeat(trainer.step, 0.1)
         if perf.returncode:
             raise SystemExit("perf could not sample this process: run as root, or lower kernel.perf_event_paranoid")
         kernels.write_text(map_of_kernels(), encoding="utf-8")

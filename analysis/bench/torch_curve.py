@@ -13,17 +13,16 @@ the mean of the copies' own, on held-out text; MB are what a worker would send, 
 
 from __future__ import annotations
 
-import itertools
 import random
 import statistics
 from argparse import Namespace
 from functools import partial
-from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import SHAKESPEARE, report_list
-from script import ArgumentParser, Option, main_of
+from grid import Row, grid
+from live_swarm import SHAKESPEARE
+from script import ArgumentParser, Option, main_of, report
 from torch_tasks import Member, Rival, one_text, round_in_process
 
 from gossip.codec.answer import encode_answer
@@ -39,8 +38,8 @@ METHODS = ["all-reduce-1", "local-64", "diloco-100", "diloco4-100", "gossip-4-0.
 class Peer:
     """A member that follows gossip's update rule for so many steps, and exchanges when it is told to."""
 
-    def __init__(self, member: Member, steps: int) -> None:
-        self.loop = ExternalTrainer(user_model(member.model, member.optimizer), member.number)
+    def __init__(self, member: Member, number: int, steps: int) -> None:
+        self.loop = ExternalTrainer(user_model(member.model, member.optimizer), number)
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
@@ -76,12 +75,12 @@ def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.
     return statistics.fmean(peer.exchange(draw.choice([p for p in peers if p is not peer]), share) for peer in peers)
 
 
-def play(split: str, method: str, rate: float, given: Namespace) -> dict[str, Any]:
+def play(given: Namespace, split: str, method: str, rate: float) -> Row:
     task, sent = one_text(given.text, split, WORKERS), 0.0
-    members = [Member(task, number, rate, beta2=given.beta2) for number in range(WORKERS)]
+    members = [Member(task, [number], rate, beta2=given.beta2) for number in range(WORKERS)]
     if method.startswith("gossip"):
         _, period, share = method.split("-")
-        peers = [Peer(member, given.steps) for member in members]
+        peers = [Peer(member, number, given.steps) for number, member in enumerate(members)]
         communicate = partial(gossip_round, peers, float(share), given.nesterov, random.Random(1))
     else:
         rivals = [Rival(method, member.model) for member in members]
@@ -91,8 +90,8 @@ def play(split: str, method: str, rate: float, given: Namespace) -> dict[str, An
             member.step()
         if step % int(period) == 0:
             sent += communicate()
-    loss = statistics.fmean(member.evaluate()[0] for member in members)
-    return {"method": method, "rate": rate, "split": split, "loss": round(loss, 3), "mb": round(sent / 1e6, 2)}
+    loss = statistics.fmean(member.loss() for member in members)
+    return {"loss": round(loss, 3), "mb": round(sent / 1e6, 2)}
 
 
 def main() -> None:
@@ -107,7 +106,7 @@ def main() -> None:
         beta2=Option(0.999, "of AdamW"),
         nesterov=Option(0.0, "coefficient of the momentum between exchanges"),
     ).parse_args()
-    report_list((play(*run, given) for run in itertools.product(given.split, given.methods, given.rates)), given.json)
+    report(grid(partial(play, given), split=given.split, method=given.methods, rate=given.rates), given.json, key=None)
 
 
 if __name__ == "__main__":

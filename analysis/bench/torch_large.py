@@ -15,7 +15,7 @@ from statistics import median
 import _paths  # noqa: F401
 from live_swarm import PATIENCE_S, Lab, printed
 from netlab import machines
-from script import ArgumentParser, line_of, main_of
+from script import ArgumentParser, main_of, show
 
 LETTERS, WIDTH, LAYERS, HEADS, LENGTH = 50_257, 768, 12, 12, 32
 
@@ -24,8 +24,7 @@ def train(ip: str, ticket: str) -> None:
     """One machine's endless loop. Prints a line of JSON when it has joined, and one for each step."""
     import torch
     from torch import nn
-
-    import gossip.torch
+    from torch_tasks import join
 
     torch.manual_seed(1 if ticket else 0)
     letters = nn.Embedding(LETTERS, WIDTH)
@@ -34,7 +33,7 @@ def train(ip: str, ticket: str) -> None:
     model = nn.Sequential(letters, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
     size, began = sum(each.numel() for each in model.parameters()), time.monotonic()
-    with gossip.torch.join(model, optimizer, ticket, steps=10**9, listen=f"tcp://{ip}:0", folder=ip) as swarm:
+    with join(model, optimizer, ticket, ip, folder=ip) as swarm:
         print(json.dumps({"join_s": time.monotonic() - began, "parameters": size, "ticket": swarm.ticket}), flush=True)
         while True:
             began, codes = time.monotonic(), torch.randint(LETTERS, (1, LENGTH))
@@ -64,7 +63,7 @@ def main() -> None:
         "longest": round(max(together) / median(together), 2),
         "mb_sent": [round(each / 1e6, 1) for each in sent],
     }
-    print(json.dumps(row) if given.json else line_of(row))
+    show(row, given.json)
 
 
 if __name__ == "__main__":

@@ -11,23 +11,21 @@ one, in the median round. *copies* is what the process grows by when it joins, o
 from __future__ import annotations
 
 import contextlib
-import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
 import psutil
 import torch
-from live_swarm import PATIENCE_S, Lab, report_list
+from live_swarm import PATIENCE_S, Lab
 from processes import wait_until
-from script import ArgumentParser, main_of, some_of
+from script import ArgumentParser, main_of, report, some_of
 from torch import nn
-from torch_tasks import LETTERS, Member, Task, text_task
+from torch_tasks import LETTERS, Member, Task, join, text_task
+from usage import repeat
 
-import gossip.torch
 from gossip.loop.external_trainer import ExternalTrainer
 from gossip.torch.parameters import user_model
 
@@ -39,32 +37,28 @@ def member_of(kind: str) -> Member:
     torch.manual_seed(1)
     codes, samples = torch.randint(LETTERS, (100,)), (torch.rand(32, 784), torch.full((32,), 3))
     small = Task(lambda: nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10)), [samples], samples, 32)
-    return Member(small if kind == "small" else text_task([codes], [codes], 1)._replace(batch=16), 0, 1e-4)
-
-
-def join(model: nn.Module, optimizer: torch.optim.Optimizer, parent: Path, ticket: str = "") -> gossip.torch.Swarm:
-    """An endless run, in a new folder under `parent`."""
-    folder = tempfile.mkdtemp(dir=parent)
-    return gossip.torch.join(model, optimizer, ticket, steps=10**9, listen="tcp://127.0.0.1:0", folder=folder)
+    return Member(small if kind == "small" else text_task([codes], [codes], 1)._replace(batch=16), [0], 1e-4)
 
 
 def other_process(kind: str, ticket: str) -> None:
     """Without a ticket, the peer that trains. With one, a member that only exchanges: its steps have no gradients."""
     member = member_of(kind)
-    with join(member.model, member.optimizer, Path(), ticket) as swarm:
+    with join(member.model, member.optimizer, ticket, folder="run") as swarm:
         print("joined", swarm.ticket, flush=True)
-        while True:
-            time.sleep(0.001) if ticket else member.backward()
+        while ticket:
+            time.sleep(0.001)
             member.optimizer.step()
+        while True:
+            member.step()
 
 
 @contextlib.contextmanager
 def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[None]:
     with Lab() as lab:
         if way == "idle":
-            lab.enter_context(join(member.model, member.optimizer, lab.folder))
+            lab.enter_context(join(member.model, member.optimizer, folder=lab.folder))
         elif way == "thread":
-            swarm = lab.enter_context(join(member.model, member.optimizer, lab.folder, ticket))
+            swarm = lab.enter_context(join(member.model, member.optimizer, ticket, folder=lab.folder))
             wait_until(lambda: swarm.members > 1, PATIENCE_S, "the peer")
         elif way == "process":
             sync = ExternalTrainer(user_model(member.model, member.optimizer), 1).sync
@@ -75,24 +69,15 @@ def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[No
         yield
 
 
-def timed_steps(member: Member, seconds: float) -> tuple[float, float]:
-    """Steps per second, and the longest step over the median one."""
-    times = [time.perf_counter()]
-    while times[-1] < times[0] + seconds:
-        member.step()
-        times.append(time.perf_counter())
-    steps_s = np.diff(times)
-    return 1 / steps_s.mean(), steps_s.max() / np.median(steps_s)
-
-
 def rows_of(kind: str, rounds: int, seconds: float) -> Iterator[dict[str, Any]]:
     member, found = member_of(kind), {way: [] for way in WAYS}
     with Lab() as lab:
         ticket = lab.call("peer", other_process, kind, "").wait_for_text("joined ", PATIENCE_S)
         for way in WAYS * rounds:
             with taking_part(way, kind, member, ticket):
-                timed_steps(member, 1.0)
-                found[way].append(timed_steps(member, seconds))
+                repeat(member.step, 1.0)
+                steps_s = repeat(member.step, seconds)
+                found[way].append((1 / steps_s.mean(), steps_s.max() / np.median(steps_s)))
     for way, own in found.items():
         speed, longest = np.median(own, axis=0).round(1)
         of_alone = np.median(np.divide(own, found["alone"])[:, 0]).round(3)
@@ -103,7 +88,7 @@ def copies(millions: int) -> float:
     """Memory that joining takes, over the parameters' own. What is loaded only once must be loaded already."""
     model = nn.Linear(1000, 1000 * millions, bias=False)
     optimizer, before = torch.optim.SGD(model.parameters(), lr=0.1), psutil.Process().memory_info().rss
-    with Lab() as lab, join(model, optimizer, lab.folder):
+    with Lab() as lab, join(model, optimizer, folder=lab.folder):
         for _ in range(3):
             optimizer.step()
         return round((psutil.Process().memory_info().rss - before) / (4e6 * millions), 2)
@@ -112,7 +97,7 @@ def copies(millions: int) -> float:
 def main() -> None:
     given = ArgumentParser(__doc__, json=False, models=some_of(["small", "text"]), rounds=5, seconds=4.0).parse_args()
     rows = [row for kind in given.models for row in rows_of(kind, given.rounds, given.seconds)]
-    report_list([*rows, {"copies": copies(50)}], given.json)
+    report([*rows, {"copies": copies(50)}], given.json, key=None)
 
 
 if __name__ == "__main__":

@@ -32,10 +32,10 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from live_swarm import SHAKESPEARE, Lab, printed, report_list
+from live_swarm import SHAKESPEARE, Lab, printed
 from netlab import machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, main_of, some_of
+from script import ArgumentParser, Option, main_of, report, some_of
 from timed_run import Curve, bytes_between, traffic
 
 WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
@@ -44,15 +44,16 @@ WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
 def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
     """One worker's process. Prints its held-out loss EVALUATIONS times."""
     from torch import distributed
-    from torch_tasks import Member, Rival, one_text
+    from torch_tasks import Member, Rival, join_all, one_text
 
     def evaluate(step: int) -> None:
-        print(json.dumps({"t": time.time(), "step": step, "loss": member.evaluate()[0]}), flush=True)
+        print(json.dumps({"t": time.time(), "step": step, "loss": member.loss()}), flush=True)
 
-    member = Member(one_text(Path(text), split, len(ips)), number, rate)
+    member = Member(one_text(Path(text), split, len(ips)), [number], rate)
     if method.startswith("gossip"):
         cap = method.partition("-")[2]
-        rival, joined = None, member.in_swarm(steps, ips[number], upload=cap and f"{cap} mbit/s")
+        options = {"ip": ips[number], "steps": steps * len(ips), "upload": cap and f"{cap} mbit/s"}
+        rival, joined = None, join_all(member.model, member.optimizer, number, len(ips), **options)
     else:
         rival, joined = Rival(method, member.model), contextlib.nullcontext()
         distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))
@@ -115,7 +116,7 @@ def main() -> None:
     named = [method.partition("@") for method in given.methods]
     rated = [(method, rate) for method, _, own in named for rate in ([float(own)] if own else given.rates)]
     runs = itertools.product(given.lines, given.split, rated)
-    report_list((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json)
+    report((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json, key=None)
 
 
 if __name__ == "__main__":

@@ -19,9 +19,11 @@ from baselines.task import Vector
 from live_swarm import PATIENCE_S
 from processes import wait_until
 from torch import Tensor, distributed, nn
+from torch.optim import Optimizer
 
 import gossip.torch
 from gossip.errors import SpecError
+from gossip.torch import Swarm
 from gossip.util.atomic_files import write_atomically
 
 sys.path.append(str(CHECKOUT / "examples"))
@@ -61,49 +63,49 @@ def one_text(path: Path, split: str, members: int) -> Task:
 
 
 class Member:
-    """A model and its AdamW, on one thread and one shard. Members with the same seed begin with the same model."""
+    """A model and its AdamW, on one thread. Members with the same seed begin with the same model."""
 
-    def __init__(self, task: Task, number: int, rate: float, seed: int = 1, beta2: float = 0.999) -> None:
+    def __init__(self, task: Task, shards: Sequence[int], rate: float, seed: int = 1, beta2: float = 0.999) -> None:
+        """shards: each step takes a batch of each of these. With all of them, that is a step of all-reduce."""
         torch.set_num_threads(1)
         torch.manual_seed(seed)
-        self.task, self.number, self.model = task, number, task.model()
+        self.task, self.model = task, task.model()
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, betas=(0.9, beta2))
-        self._draw = torch.Generator().manual_seed(100 * seed + number)
-
-    def backward(self) -> None:
-        """Compute the gradient of the next batch."""
-        inputs, labels = self.task.shards[self.number]
-        chosen = torch.randint(len(labels), (self.task.batch,), generator=self._draw)
-        self.optimizer.zero_grad()
-        nn.functional.cross_entropy(self.model(inputs[chosen]).movedim(-1, 1), labels[chosen]).backward()
+        self._shards = [(*task.shards[n], torch.Generator().manual_seed(100 * seed + n)) for n in shards]
 
     def step(self) -> None:
-        self.backward()
+        self.optimizer.zero_grad()
+        for inputs, labels, draw in self._shards:
+            chosen = torch.randint(len(labels), (self.task.batch,), generator=draw)
+            loss = nn.functional.cross_entropy(self.model(inputs[chosen]).movedim(-1, 1), labels[chosen])
+            (loss / len(self._shards)).backward()
         self.optimizer.step()
 
     @torch.no_grad()
-    def evaluate(self) -> tuple[float, float]:
-        """The loss and the accuracy on the held-out samples."""
+    def loss(self) -> float:
+        """On the held-out samples."""
         inputs, labels = self.task.held_out
-        logits = torch.cat([self.model.eval()(part) for part in inputs.split(1000)]).movedim(-1, 1)
+        logits = self.model.eval()(inputs).movedim(-1, 1)
         self.model.train()
-        return float(nn.functional.cross_entropy(logits, labels)), float((logits.argmax(1) == labels).float().mean())
+        return float(nn.functional.cross_entropy(logits, labels))
 
-    @contextlib.contextmanager
-    def in_swarm(self, steps: int, ip: str = "127.0.0.1", **options: Any) -> Iterator[gossip.torch.Swarm]:
-        """Join the other members' processes, and wait for all. They meet through files in their working directory.
 
-        steps: of each member. options: of `gossip.torch.join`.
-        """
-        members, file = len(self.task.shards), Path("ticket")
-        wait_until(lambda: self.number == 0 or file.exists(), PATIENCE_S, "a ticket")
-        options |= {"steps": steps * members, "listen": f"tcp://{ip}:0", "folder": f"run{self.number}"}
-        with gossip.torch.join(self.model, self.optimizer, file.read_text() if self.number else "", **options) as swarm:
-            if self.number == 0:
-                write_atomically(file, swarm.ticket.encode())
-            Path(f"{self.number}.joined").touch()
-            wait_until(lambda: len(list(Path().glob("*.joined"))) == members, PATIENCE_S, "all join")
-            yield swarm
+def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:
+    """`gossip.torch.join` with these options, at any free port. Without `steps` the run never ends."""
+    return gossip.torch.join(model, optimizer, ticket, listen=f"tcp://{ip}:0", **{"steps": 10**9} | options)
+
+
+@contextlib.contextmanager
+def join_all(model: nn.Module, optimizer: Optimizer, number: int, members: int, **options: Any) -> Iterator[Swarm]:
+    """`join` the other members' processes, and wait for all. They meet through files in their working directory."""
+    file = Path("ticket")
+    wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
+    with join(model, optimizer, file.read_text() if number else "", folder=f"run{number}", **options) as swarm:
+        if number == 0:
+            write_atomically(file, swarm.ticket.encode())
+        Path(f"{number}.joined").touch()
+        wait_until(lambda: len(list(Path().glob("*.joined"))) == members, PATIENCE_S, "all join")
+        yield swarm
 
 
 class Rival:

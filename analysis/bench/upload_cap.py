@@ -8,13 +8,12 @@ and their clock rates change.
 
 from __future__ import annotations
 
-import json
 import statistics
 import tempfile
 from pathlib import Path
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, line_of, main_of
+from script import Argument, ArgumentParser, main_of, show
 
 import gossip
 from gossip.observe import read_events
@@ -35,7 +34,7 @@ def main() -> None:
     cap = {"node.upload": given.upload}
     ratios = [round(step_cpu_s(given.spec, cap) / step_cpu_s(given.spec, {}), 4) for _ in range(given.rounds)]
     result = {"upload": given.upload, "ratios": ratios, "ratio": statistics.median(ratios)}
-    print(json.dumps(result) if given.json else line_of(result))
+    show(result, given.json)
 
 
 if __name__ == "__main__":

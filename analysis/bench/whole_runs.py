@@ -4,9 +4,7 @@ Each function plays one run in a folder and returns it. Simulated ones take some
 real processes.
 """
 
-import os
 import random
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -18,6 +16,8 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+from _paths import CHECKOUT
+from live_swarm import GLYPHS, HERE, PATIENCE_S, Lab
 from PIL import Image, ImageDraw
 from workloads import experiment_of
 
@@ -27,7 +27,7 @@ from gossip.data.store import Dataset
 from gossip.sim.workloads import Training
 from gossip.training.trainer import Trainer
 
-GOSSIP, DIGITS = (sys.executable, "-m", "gossip"), Path(__file__).resolve().parents[2] / "examples" / "digits.py"
+DIGITS = CHECKOUT / "examples" / "digits.py"
 STEP_S = 0.02  # so that a run takes longer than nodes need to meet
 PARTITIONS = (
     (4, "iid", "lan"), (2, "classes(5)", "lan"), (10, "classes(1)", "lan"), (5, "classes(2)", "home"),
@@ -57,27 +57,21 @@ def fine_tuning(folder: Path) -> Path:
     return swarm(4, "iid", folder / "second", {"model.init": str(model), "train.learning_rate": 0.01})
 
 
-def command(folder: Path, *words: str | Path) -> None:
-    variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue")}
-    subprocess.run([*GOSSIP, *words], cwd=folder, env=variables, check=True, capture_output=True, timeout=900)
-
-
 def demo(folder: Path) -> Path:
-    command(folder, "demo", "--run-dir", "demo")
+    with Lab(folder) as lab:
+        lab.run("demo", "--run-dir", "demo")
     return folder / "demo"
 
 
 def restarted(folder: Path) -> Path:
-    """Stopped at its first report of an accuracy, and started again from its folder."""
-    experiment = experiment_of("lenet", {"data.recipe": "glyphs"}, samples=300_000, learning_rate=0.03)
-    (folder / "alone.toml").write_text(experiment.to_toml("glyphs"), encoding="utf-8")
-    words = ["node", "--listen", "tcp://127.0.0.1:0", "--run-dir", "alone"]
-    with subprocess.Popen([*GOSSIP, *words, "alone.toml"], cwd=folder, stdout=subprocess.PIPE, text=True) as process:
-        if any("accuracy" in line for line in process.stdout):
-            process.terminate()
-        process.communicate()
-    command(folder, *words)
-    return folder / "alone"
+    """Stopped at its first evaluation, and started again from its folder."""
+    with Lab(folder) as lab:
+        [node] = lab.swarm(GLYPHS | {"model.preset": "lenet", "data.shards": 4, "train.samples": 300_000}, [HERE])
+        node.wait_for("evaluated", PATIENCE_S)
+        node.interrupt()
+        node.wait(PATIENCE_S)
+        lab.run("node", "--listen", "tcp://127.0.0.1:0", "--run-dir", node.run)
+    return node.run
 
 
 def own_pictures(folder: Path) -> Path:
@@ -111,8 +105,9 @@ def own_table(folder: Path) -> Path:
 
 def pytorch_loop(folder: Path) -> Path:
     """A user's own loop as a job of the queue, which reads what it prints."""
-    command(folder, "queue", "add", "--name", "loop", "--", sys.executable, DIGITS, "--steps", "1500")
-    with Store(folder / "queue") as store:
+    queue, loop = folder / "queue", (sys.executable, DIGITS, "--steps", 1500)
+    with Lab(folder) as lab, Store(queue) as store:
+        lab.run("queue", "add", "--name", "loop", "--", *loop, GOSSIP_QUEUE=str(queue))
         while (job := store.job(1)).state not in OVER:
             time.sleep(0.5)
     if job.state != DONE:

@@ -83,3 +83,19 @@ def test_the_comparison_checks_the_gradient_and_fills_its_table() -> None:
     assert row.keys() >= KEYS
     assert (row["model"], row["batch"], row["threads"]) == ("mlp", 32, 1)
     assert row["gradient_error"] < 1e-5 and row["ratio"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.posix("the peak memory")
+def test_all_three_csv_readers_open_the_table() -> None:
+    pytest.importorskip("pyarrow")
+    words = [sys.executable, BENCH / "csv_readers.py", "--rows", "200", "--rounds", "1", "--json"]
+    rows = json.loads(subprocess.check_output(words))["rows"]
+    assert [row["reader"] for row in rows] == ["quick_table", "pyarrow.csv", "text_table"]
+
+
+@pytest.mark.slow
+def test_a_contact_sheet_of_an_unknown_recipe_ends_in_one_line(tmp_path: Path) -> None:
+    words = [sys.executable, BENCH.parent / "contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch"]
+    result = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert result.returncode == 1 and len(result.stderr.splitlines()) == 1 and "no such recipe" in result.stderr

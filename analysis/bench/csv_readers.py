@@ -1,0 +1,61 @@
+"""Is the second CSV reader, gossip/data/sources/quick_table.py, worth its code? Needs pyarrow and Linux.
+
+Each reader opens the same table of 30 measurements and a class in a new process, in turns. Figures are medians: the CPU
+time until the table is a source of samples, with the imports that only this reader needs, and the peak memory.
+A process that trains starts Numba anyway, so that time is left out unless --cold is given.
+"""
+
+import io
+import json
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+import _paths  # noqa: F401
+import numpy as np
+from grid import scratch
+from live_swarm import calling
+from script import ArgumentParser, main_of, report
+from usage import peak_mb
+
+from gossip.data.sources import opening
+
+
+def with_pyarrow(data: bytes) -> tuple[list[str], list[Any]]:
+    from pyarrow import csv
+
+    table = csv.read_csv(io.BytesIO(data))
+    parts = [[np.from_dlpack(part) for part in column.chunks] for column in table.columns]  # to_numpy imports pandas
+    return table.column_names, [np.concatenate(each, dtype=np.float64) for each in parts]
+
+
+READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "text_table": lambda data: None}
+
+
+def cost(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
+    if not is_cold:
+        from gossip.kernels.denormals import flush_denormals
+
+        flush_denormals()  # any kernel starts Numba
+    opening.read_columns, opening.BYTES_LEAST = READERS[reader], 0
+    began = time.process_time()
+    opening.open_source(Path(path))
+    return time.process_time() - began, peak_mb()
+
+
+def main() -> None:
+    given = ArgumentParser(__doc__, rows=100_000, rounds=5, cold=False, json=False).parse_args()
+    values = np.random.default_rng(1).normal(size=(given.rows, 31))
+    values[:, -1] = values[:, 0] > 0
+    with scratch() as folder:
+        path, names = str(folder / "table.csv"), "".join(f"x{n}," for n in range(30)) + "label"
+        np.savetxt(path, values, "%.5f," * 30 + "%d", header=names, comments="")
+        commands = [calling(cost, reader, path, given.cold) for reader in READERS]
+        turns = [[json.loads(subprocess.check_output(each)) for each in commands] for _ in range(1 + given.rounds)]
+    medians = zip(READERS, np.median(turns[1:], 0), strict=True)  # the first turn may compile the kernel
+    report(({"reader": reader, "cpu_s": cpu_s, "memory_mb": mb} for reader, (cpu_s, mb) in medians), given.json)
+
+
+if __name__ == "__main__":
+    main_of(main)
