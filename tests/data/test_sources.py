@@ -465,6 +465,19 @@ def cifar_batch(numbers: list[int]) -> bytes:
     return b"\x80\x02}q\x00(U\x04data" + array + b"U\x06labels" + labels + b"u."
 
 
+@pytest.mark.parametrize(
+    ("train", "test", "meta"),
+    [([f"data_batch_{n}" for n in range(1, 6)], "test_batch", "batches.meta"), (["train"], "test", "meta")],
+)
+def test_all_of_cifars_batches_are_read_and_no_other_file(
+    tmp_path: Path, train: list[str], test: str, meta: str
+) -> None:
+    files = {name: cifar_batch([n, n + 5]) for n, name in enumerate(train)}
+    files |= {test: cifar_batch([9]), meta: b"\x80\x02}.", "train.py": b"import torch"}
+    source = open_source(write(tmp_path, files))
+    assert sorted(item.is_held_out for item in source.items) == [False] * 2 * len(train) + [True]
+
+
 def test_cifars_own_files_are_read_and_not_unpickled(tmp_path: Path) -> None:
     meta = b"\x80\x02}U\x0blabel_names](U\x03catU\x03dogU\x05" + "élan".encode() + b"es."
     files = {"data_batch_1": cifar_batch([*range(11)]), "test_batch": cifar_batch([11]), "batches.meta": meta}

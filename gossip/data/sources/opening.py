@@ -25,7 +25,8 @@ from gossip.data.sources.text_table import SUFFIXES, read_rows, unpacked
 from gossip.data.sources.trees import FILES_MAX, FolderTree, Tree, open_tree
 from gossip.errors import DataError
 
-CIFAR_FILES = ("data_batch_1", "batches.meta", "test_batch", "meta", "train", "test")
+CIFAR10_FILE = re.compile(r"data_batch_\d+|test_batch|batches\.meta")
+CIFAR100_FILES = {"meta", "train", "test"}
 IDX_FILE = "-ubyte"
 EXPECTED = "expected pictures in a folder per class, called .jpg, .png or the like"
 # What a folder without pictures holds, by the ends of its files' names -> what to do.
@@ -40,7 +41,7 @@ PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_S
 AROUND_MOST = 20_000  # files around any other table, among which the pictures may be that it names without ".jpg"
 FIGURES_MOST = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 SHOWN = 3
-READING = b"4"  # changes when the same data are read otherwise, so that what was prepared before is not used
+READING = b"5"  # changes when the same data are read otherwise, so that what was prepared before is not used
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = ()) -> Source:
@@ -139,8 +140,10 @@ def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
     idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_FILE)]
     if idx:
         return from_idx(tree, idx)
-    if any(base in CIFAR_FILES[:3] for base in bases.values()) or {"meta", "train", "test"} <= {*bases.values()}:
-        return from_cifar(tree, [name for name, base in bases.items() if base.startswith(CIFAR_FILES)])
+    if batches := [name for name, base in bases.items() if CIFAR10_FILE.fullmatch(base)]:
+        return from_cifar(tree, batches)
+    if CIFAR100_FILES <= {*bases.values()}:
+        return from_cifar(tree, [name for name, base in bases.items() if base in CIFAR100_FILES])
     if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
         return from_parquet(files, label)
     single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
