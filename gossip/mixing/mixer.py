@@ -77,10 +77,6 @@ class MixerStatistics:
     failed_share: float = 0.0  # of blocks
     relative_distance: float = 0.0  # between peers' models and ours. From their offers: an answer lacks their values
 
-    @property
-    def failed_share_recent(self) -> float:
-        return self.failed_share
-
 
 class Mixer:
     """Exchange state of one x: 4 bytes per parameter and a few per block, however many peers there are.
