@@ -416,12 +416,16 @@ class _Statistics:
         if not self._planned.source.columns:  # rows of a table are often equal by chance
             self.lookalikes.add(images)
         if part == "train":
-            levels = images if images.dtype == np.uint8 else np.rint(images * 255)
-            self._pixels += levels[..., 0].size
-            for channel in range(self._planned.shape[2]):  # exact sums, so that every machine gets the same
-                values = levels[..., channel].astype(np.int64).ravel()
-                self._sums[channel] += int(values.sum())
-                self._squares[channel] += int(values @ values)
+            flat = images.reshape(-1, self._planned.shape[2])
+            self._pixels += len(flat)
+            for channel, values in enumerate(flat.T):  # exact sums, so that every machine gets the same
+                if values.dtype == np.uint8:  # a histogram is faster
+                    levels = np.arange(256)
+                    totals = levels * np.bincount(values, minlength=256)
+                else:
+                    levels = totals = np.rint(values * 255).astype(np.int64)
+                self._sums[channel] += int(totals.sum())
+                self._squares[channel] += int(totals @ levels)
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
     def manifest(self, chunks: Sequence[Chunk], read: Mapping[Part, list[int]]) -> Manifest:
