@@ -84,3 +84,11 @@ def test_more_parcels_than_one_list_holds_are_told_in_several() -> None:
     parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
     lists = [effect.message for effect in SharedSamples(parcels, 0).on_link_up(B)]
     assert [digest for each in lists for digest, _ in each.parcels] == list(map(digest_of, parcels))
+
+
+def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
+    """The bound counts listed sizes, so parcels listed as one byte each could fill the memory."""
+    node, parcel = SharedSamples((), 0), PARCEL[:PIECE_BYTES]
+    node.on_list(A, SharedList(((digest_of(parcel), 1),)), 0.0)
+    assert TakeShared(parcel) not in node.on_piece(A, 0, digest_of(parcel) + parcel, 0.0, [A])
+    assert node.on_link_up(B) == []

@@ -96,7 +96,7 @@ class SharedSamples:
         if len(arriving.content) < self._sizes[digest]:
             return [Send(peer, msg.SharedRequest(digest, len(arriving.content)))]
         self._arriving, parcel = None, bytes(arriving.content)
-        if digest_of(parcel) != digest:
+        if len(parcel) > self._sizes[digest] or digest_of(parcel) != digest:
             self._sources[digest].pop(peer, None)
             return [Emit("shared_refused", {"peer": peer.hex()[:8]}), *self._ask(now)]
         self._here[digest] = parcel
