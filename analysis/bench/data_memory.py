@@ -58,7 +58,7 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     ChunkWorkers(files, data, sampler, lambda event: None)
     trainer.step()
     while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # all of it is read before the clock runs
-        sampler._next_round()
+        sampler._next_order()
         sampler.load()
     return 1 / repeat(trainer.step, seconds).mean()
 
