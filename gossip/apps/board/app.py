@@ -77,6 +77,7 @@ class Board:
             return self._state_of(run, name, since)
         spec = run / "spec.toml"
         self._listing.rows()  # finds out whether a job trains it
+        row = self._listing.row(name)
         return {
             **self._state_of(run, name),
             "id": name,
@@ -84,8 +85,9 @@ class Board:
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
             "may_tell": buttons.may_tell(run),
             "has_model": (run / "model.safetensors").is_file(),
-            "is_of_table": self._listing.row(name)["is_of_table"],
-            "backbone": self._listing.row(name)["backbone"],
+            "is_of_table": row["is_of_table"],
+            "backbone": row["backbone"],
+            "unit": "steps" if row["settings"].get("model.torch") else "samples",  # only a loop knows its batches
         }
 
     def _state_of(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:

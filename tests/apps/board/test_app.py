@@ -24,8 +24,10 @@ from gossip.commands.board import page_url
 from gossip.errors import GossipError, SpecError
 from gossip.history import WHOLE_BYTES, RunHistory
 from gossip.platforms.files import is_private
+from gossip.runs import RunFolder
 from gossip.runs.listing import mark
 from gossip.runs.pidfile import PidFile
+from gossip.spec import from_table
 
 pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 KEY = "k" * 32
@@ -355,3 +357,10 @@ def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkey
 )
 def test_the_printed_address_is_a_url_with_ipv6_too(host: str, shown: str) -> None:
     assert page_url(host, 7780, "k") == f"http://{shown}:7780/?key=k"
+
+
+def test_a_pytorch_loop_counts_steps(page: TestClient, tmp_path: Path) -> None:
+    loop, built_in = {"model": {"torch": ["weight 4"]}}, {"model": {"preset": "mlp"}, "data": {"recipe": "mnist"}}
+    for name, table in (("steps", loop), ("samples", built_in)):
+        RunFolder.create(from_table({"name": name, "train": {"samples": 500, "batch": 1}, **table}), tmp_path / name)
+        assert page.get("/api/run", params={"id": name}).json()["unit"] == name

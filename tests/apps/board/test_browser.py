@@ -111,6 +111,7 @@ def test_every_view(address: str, browser: Any) -> None:
         page.click("text=<b>demo")
         page.wait_for_selector("svg.swarm circle")
         page.wait_for_selector(".uplot")
+        assert "undefined" not in page.inner_text("body")
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
         page.click("text=Queue")
         page.wait_for_selector("text=Nothing was queued yet")

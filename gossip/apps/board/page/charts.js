@@ -68,7 +68,7 @@ function chart(title, curves, axis, isLogarithmic) {
  * Shows all figures of some curves in a place, a chart each. A chart that is there already only gets new numbers.
  * curves: [{label, curve}], curve as the server sends it; start: a time to count from; number: for the same colour in all.
  */
-function drawCharts(place, curves, axis, smoothing) {
+function drawCharts(place, curves, axis, smoothing, titles = FIGURES) {
   const found = new Map();
   for (const each of curves) {
     if (each.curve.y.length) found.set(each.curve.figure, [...(found.get(each.curve.figure) || []), each]);
@@ -79,7 +79,7 @@ function drawCharts(place, curves, axis, smoothing) {
     const same = found.get(name);
     const isLogarithmic = name.includes("loss") && same.every(({curve}) => curve.y.every((y) => y > 0));
     const key = JSON.stringify([name, axis, isLogarithmic, same.map(({label}) => label)]);
-    const made = known.get(key) || chart(FIGURES[name] || name, same, axis, isLogarithmic);
+    const made = known.get(key) || chart(titles[name] || name, same, axis, isLogarithmic);
     made.set(table(same, axis, smoothing));
     return [key, made];
   }));

@@ -30,7 +30,7 @@ async function runView(view, given) {
     controls.hidden = isOver || !run.may_tell;
     refresh(places.facts, element("p", {}, state(run.state)), element("div.big", {},
       fact("accuracy", show.share(figures.accuracy)), fact("loss", show.number(figures.loss)),
-      fact("done", show.share(figures.progress)), fact("samples/s", show.rate(sum("samples_per_s"))),
+      fact("done", show.share(figures.progress)), fact(`${run.unit}/s`, show.rate(sum("samples_per_s"))),
       fact("sent", show.bytes(sum("bytes_sent"))),
       ahead && ahead.ends_in_s !== null ? fact("until the end", show.time(ahead.ends_in_s)) : "",
       ahead && ahead.accuracy ? fact("expected final accuracy", `${show.share(ahead.accuracy[0])} to ${show.share(ahead.accuracy[2])}`, "eight of ten runs ended in this range") : "",
@@ -42,7 +42,7 @@ async function runView(view, given) {
     refresh(places.findings, findings.map(finding),
       earlier.length ? element("details", {}, element("summary", {}, `${earlier.length} earlier finding${earlier.length === 1 ? "" : "s"}`), earlier.map(finding)) : "");
     refresh(places.swarm, run.nodes.length > 1 ? swarm(run.nodes) : "");
-    refresh(places.nodes, nodeTable(run.nodes));
+    refresh(places.nodes, nodeTable(run.nodes, run.unit));
     const story = run.moments.filter((event) => event.event !== "finding").slice(-60).reverse();
     refresh(places.story, element("div.tall", {}, element("table.left", {}, story.map((event) => element("tr", {},
       element("td", {}, moment(event.t)), element("td", {}, event.node),
@@ -53,7 +53,8 @@ async function runView(view, given) {
   function drawCurves() {
     const names = run.nodes.map((node) => node.name);
     choice.hidden = !run.curves.length;
-    drawCharts(plots, run.curves.map((curve) => ({label: curve.node, curve, start: run.first, number: names.indexOf(curve.node)})), axis, smoothing);
+    drawCharts(plots, run.curves.map((curve) => ({label: curve.node, curve, start: run.first, number: names.indexOf(curve.node)})), axis, smoothing,
+      {...FIGURES, samples_per_s: `${run.unit} per second`});
   }
 
   const finding = (event) => element("div.finding", {role: "alert"}, element("b", {}, `${event.node}: ${event.saw}`), element("p", {}, `${event.means}. Try: ${event.try}`));
@@ -147,9 +148,9 @@ async function runView(view, given) {
   return {title: id, close: () => { document.removeEventListener("visibilitychange", listen); live?.close(); wrong.close(); }};
 }
 
-function nodeTable(nodes) {
+function nodeTable(nodes, unit) {
   const columns = [["step", "steps", show.count], ["loss", "loss", show.number], ["accuracy", "accuracy", show.share],
-    ["samples_per_s", "samples/s", show.rate], ["bytes_sent", "sent", show.bytes], ["bytes_received", "received", show.bytes],
+    ["samples_per_s", `${unit}/s`, show.rate], ["bytes_sent", "sent", show.bytes], ["bytes_received", "received", show.bytes],
     ["exchanges", "exchanges", show.count], ["exchanges_failed", "failed", show.count]]
     .filter(([name]) => nodes.some((node) => node[name] !== null && node[name] !== undefined));
   const kinds = {}, hasLinks = nodes.some((node) => node.links.length || node.cut_off_from);
