@@ -282,7 +282,10 @@ def run_here(stays: bool = False) -> bool:
             finally:
                 lock.release()
             # Whoever added a job while the lock was still held has started no other scheduler.
-            if store.is_deleted() or not _has_work(store):
+            if store.is_deleted():
+                ensure()  # for a new queue of the same name
+                return True
+            if not _has_work(store):
                 return True
 
 

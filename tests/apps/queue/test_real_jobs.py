@@ -225,3 +225,21 @@ def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) 
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
+
+
+def test_a_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
+    """The scheduler of the deleted file still has the lock, so `add` starts no other."""
+    path = tmp_path / "state" / "queue.sqlite"
+    gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
+    with Store(path) as store:
+        wait_until(lambda: store.job(1).pid, 30.0, "the job runs")
+        old_scheduler = psutil.Process(store.job(1).pid).parent()
+    assert "gossip.apps.queue.scheduler" in old_scheduler.cmdline()
+    old_scheduler.suspend()
+    try:
+        path.unlink()
+        gossip(tmp_path, "add", "touch second", GOSSIP_QUEUE=str(path))
+    finally:
+        old_scheduler.resume()
+        (tmp_path / "end").touch()
+    wait_until((tmp_path / "second").exists, 30.0, "the new job has run")
