@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from gossip.deploy.background import DetachedConsole
 
 STOP_PATIENCE_S = 60.0  # default of --patience: how long a node may take to leave and save
-NOT_PASSED_ON = ("detach", "detached", "follow", "ticket", "as_json")  # parameters that --detach handles itself
+NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --detach handles itself
 
 
 def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:

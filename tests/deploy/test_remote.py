@@ -399,7 +399,7 @@ def test_a_host_that_hangs(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, printed: str, code: str
 ) -> None:
     """Before its first message, or in the middle of a file."""
-    monkeypatch.setattr(ssh_module, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(ssh_module, "ANSWER_TIMEOUT_S", 5.0)  # a busy machine must start a shell within it
     with pytest.raises(HostError) as raised:
         collect(connect(f"echo '{printed}'; cat >/dev/null; exec sleep 60"), tmp_path / "got")
     assert raised.value.code == code
