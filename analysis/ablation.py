@@ -20,13 +20,13 @@ import statistics
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import as_completed
-from dataclasses import dataclass
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from attacks import NOBODY, Swarm, play
-from bytes_to_accuracy import MODELS, STEP_S
+from attacks import Swarm, play
+from bytes_to_accuracy import MODELS
 from script import ArgumentParser, Option, main_of, pool
 
 from gossip.errors import GossipError
@@ -35,40 +35,25 @@ from gossip.util.overrides import parse_overrides, with_overrides
 
 NON_IID = "dirichlet(0.3)"
 DELETED = "no longer exists"
-
-
-@dataclass(frozen=True, slots=True)
-class Scenario:
-    """The arguments of `attacks.play`."""
-
-    split: str
-    attack: str = NOBODY
-    bad: int = 0
-    nodes: int = 10
-    new_keys: int = 0
-    own: float | None = None
-    step_s: float = STEP_S
-
-
 SCENARIOS = {
-    "iid": Scenario("iid"),
-    "non-iid": Scenario(NON_IID),
-    "labels": Scenario(NON_IID, "labels", 3),
-    "pull": Scenario(NON_IID, "pull", 3),
-    "dissensus": Scenario("iid", "dissensus", 3),
-    "flood": Scenario(NON_IID, "flood", 3),
-    "random": Scenario(NON_IID, "random", 3),
-    "flip": Scenario("iid", "flip", 3),
-    "fail": Scenario(NON_IID, "fail", 3),
-    "alie": Scenario(NON_IID, "alie", 3),
-    "ipm": Scenario(NON_IID, "ipm", 3),
-    "pull-of-four": Scenario("iid", "pull", 1, nodes=4),
-    "random-of-four": Scenario("iid", "random", 1, nodes=4),
-    "new-keys": Scenario(NON_IID, "flip", 1, new_keys=10, step_s=0.1),
-    "own-data": Scenario(NON_IID, own=0.0),
-    "one-class": Scenario("classes(1)"),
-    "four-nodes": Scenario("classes(3)", nodes=4),
-    "32-nodes": Scenario(NON_IID, nodes=32),
+    "iid": Swarm("iid"),
+    "non-iid": Swarm(NON_IID),
+    "labels": Swarm(NON_IID, "labels", 3),
+    "pull": Swarm(NON_IID, "pull", 3),
+    "dissensus": Swarm("iid", "dissensus", 3),
+    "flood": Swarm(NON_IID, "flood", 3),
+    "random": Swarm(NON_IID, "random", 3),
+    "flip": Swarm("iid", "flip", 3),
+    "fail": Swarm(NON_IID, "fail", 3),
+    "alie": Swarm(NON_IID, "alie", 3),
+    "ipm": Swarm(NON_IID, "ipm", 3),
+    "pull-of-four": Swarm("iid", "pull", 1, nodes=4),
+    "random-of-four": Swarm("iid", "random", 1, nodes=4),
+    "new-keys": Swarm(NON_IID, "flip", 1, new_keys=10, step_s=0.1),
+    "own-data": Swarm(NON_IID, own=0.0),
+    "one-class": Swarm("classes(1)"),
+    "four-nodes": Swarm("classes(3)", nodes=4),
+    "32-nodes": Swarm(NON_IID, nodes=32),
 }
 HEALTHY, ATTACKED = ("iid", "non-iid"), ("labels", "pull", "dissensus")
 
@@ -125,9 +110,8 @@ class Run(NamedTuple):
 def figures_of(run: Run) -> dict[str, float]:
     """See `attacks.play`."""
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
-    one, tuning = SCENARIOS[run.scenario], with_overrides(SHIPPED, overrides)
-    swarm = Swarm(one.nodes, run.steps, 0.0, one.step_s, one.new_keys, tuning, one.own, run.model)
-    return play(one.attack, one.bad, one.split, run.seed, swarm)
+    tuning = with_overrides(SHIPPED, overrides)
+    return play(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
 
 
 def figures(seed: int, off: str, scenario: str) -> dict[str, float]:

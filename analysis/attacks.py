@@ -24,32 +24,27 @@ A bad donor spoils only who joins in mid-run. For that, let members die and othe
 from __future__ import annotations
 
 import statistics
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
-from script import ArgumentParser, Option, main_of, pool, report
-from simulated import mean_sent
+from script import ArgumentParser, Option, main_of, pool, progress, report
+from simulated import mean_sent, simulation_of
 
 from gossip.data.store import Dataset
-from gossip.errors import GossipError
+from gossip.errors import GossipError, SpecError
 from gossip.mixing.mixer import Mixer
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.trust import Trust
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
-from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import SHIPPED, Tuning
 from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
-from gossip.ui.listener import SimulationListener
 from gossip.util.overrides import parse_overrides, with_overrides
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
@@ -64,12 +59,15 @@ DEFENCE = (
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """What all runs have in common. steps: of each member. churn: share of the members that die in a minute."""
+    """Who trains, and who attacks. steps: of each member. churn: share of the members that die in a minute."""
 
-    nodes: int
-    steps: int
-    churn: float
-    step_s: float
+    split: str
+    attack: str = NOBODY
+    bad: int = 0
+    nodes: int = 10
+    steps: int = 400
+    churn: float = 0.0
+    step_s: float = STEP_S
     new_keys: int = 0  # under which each bad member comes back
     tuning: Tuning = SHIPPED
     own: float | None = None  # the part of its own data that each member shares; None: all have one data set
@@ -93,7 +91,7 @@ class Stopwatch:
         return timed
 
 
-def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]:
+def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
     """What makes the simulator's trainers, as if each member had brought its shard, and had got the others' parcels."""
     usual = Training._trainer
 
@@ -103,8 +101,8 @@ def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]
             rows = workload._experiment.indices_of(other, workload.dataset.train_labels)
             images, labels = workload.dataset.train_images[rows], workload.dataset.train_labels[rows]
             theirs = replace(workload.dataset, train_images=images, train_labels=labels)
-            if other >= swarm.nodes - bad and attack in SPOILED_DATA:
-                theirs = SPOILED_DATA[attack](theirs)
+            if other >= swarm.nodes - swarm.bad and swarm.attack in SPOILED_DATA:
+                theirs = SPOILED_DATA[swarm.attack](theirs)
             made.take_shared(parcel(theirs, swarm.own or 0.0)[0])
         return made
 
@@ -113,40 +111,36 @@ def with_own_data(swarm: Swarm, attack: str, bad: int) -> Callable[..., Trainer]
 
 def figures(seed: int, attack: str, bad: int, nodes: int, split: str, own: float | None = None) -> dict[str, float]:
     """One run of the benchmark, in per cent."""
-    found = play(attack, 0 if attack == NOBODY else bad, split, seed, Swarm(nodes, 400, 0.0, STEP_S, own=own))
+    found = play(Swarm(split, attack, 0 if attack == NOBODY else bad, nodes, own=own), seed)
     return {"accuracy": 100 * found["accuracy_mean"], "backdoor": 100 * found.get("backdoor_share", 0.0)}
 
 
-def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str, float]:
+def play(swarm: Swarm, seed: int) -> dict[str, float]:
     """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
 
     Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, the
     share of exchanges in which the defence has undone one side only, and the share of marked samples in the wrong
     class.
     """
-    setting = Setting(method="gossip", split=split, nodes=swarm.nodes, steps=swarm.steps, model=swarm.model)
+    setting = Setting(method="gossip", split=swarm.split, nodes=swarm.nodes, steps=swarm.steps, model=swarm.model)
     experiment = experiment_of(setting, seed, RATES[swarm.model])
-    plan = Plan(
-        nodes=swarm.nodes,
-        seed=seed,
-        conditions=replace(setting.conditions(), churn_per_min=swarm.churn),
-        step_s=swarm.step_s,
-        together=True,
-        bad=BadMembers(bad, attack, swarm.new_keys) if bad else None,
-        tuning=swarm.tuning,
-    )
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as changes:
+    conditions = replace(setting.conditions(), churn_per_min=swarm.churn)
+    bad = BadMembers(swarm.bad, swarm.attack, swarm.new_keys) if swarm.bad else None
+    plan = {"nodes": swarm.nodes, "conditions": conditions, "step_s": swarm.step_s, "bad": bad, "tuning": swarm.tuning}
+    with ExitStack() as changes:
         if swarm.own is not None:
-            changes.enter_context(patch.object(Training, "_trainer", with_own_data(swarm, attack, bad)))
+            changes.enter_context(patch.object(Training, "_trainer", with_own_data(swarm)))
         defence = Stopwatch()
         for owner, name in DEFENCE:
             changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
         began, began_cpu = time.perf_counter(), time.process_time()
         try:
-            simulation = Simulation(experiment, plan, run_dir=Path(folder), console=SimulationListener("", None))
-            result = simulation.run()
+            with simulation_of(experiment, seed=seed, together=True, **plan) as simulation:
+                result = simulation.run()
+        except SpecError:  # such as more bad members than nodes
+            raise
         except GossipError as error:
-            print(f"{attack}, {bad} of {swarm.nodes}, {split}: {error}", file=sys.stderr)
+            progress(f"{swarm.attack}, {swarm.bad} of {swarm.nodes}, {swarm.split}: {error}")
             return {"accuracy_mean": 0.0}
     took_s, cpu_s = time.perf_counter() - began, time.process_time() - began_cpu
     found = {
@@ -156,24 +150,19 @@ def play(attack: str, bad: int, split: str, seed: int, swarm: Swarm) -> dict[str
         "one_sided_share": simulation.workload.one_sided / max(1, simulation.workload.exchanges),
         "defence_cpu_share": defence.seconds / (took_s - defence.seconds),
     }
-    return found | ({"backdoor_share": result["backdoor_share"]} if attack == "backdoor" else {})
+    return found | ({"backdoor_share": result["backdoor_share"]} if swarm.attack == "backdoor" else {})
 
 
-def rows(
-    attacks: Sequence[str], counts: Sequence[int], splits: Sequence[str], seeds: Sequence[int], swarm: Swarm
-) -> Iterator[dict[str, object]]:
-    """A row for each attack, split and number of bad members. Uses all cores."""
-    asked = [
-        (attack, bad, split) for split in splits for attack in attacks for bad in ([0] if attack == NOBODY else counts)
-    ]
+def rows(swarms: Sequence[Swarm], seeds: Sequence[int]) -> Iterator[dict[str, object]]:
+    """A row for each, with the means over the seeds. Uses all cores."""
     with pool() as workers:
-        runs = [[workers.submit(play, *one, seed, swarm) for seed in seeds] for one in asked]
-        for (attack, bad, split), futures in zip(asked, runs, strict=True):
+        runs = [[workers.submit(play, swarm, seed) for seed in seeds] for swarm in swarms]
+        for swarm, futures in zip(swarms, runs, strict=True):
             found = [future.result() for future in futures]
             means = {
                 name: statistics.fmean(each[name] for each in found if name in each) for name in max(found, key=len)
             }
-            yield {"attack": attack, "bad": bad, "split": split, **means}
+            yield {"attack": swarm.attack, "bad": swarm.bad, "split": swarm.split, **means}
 
 
 def main() -> None:
@@ -198,13 +187,15 @@ def main() -> None:
     attacks = options.attacks or [name for name in (NOBODY, *ATTACKS) if options.churn or name != NEEDS_CHURN]
     if NEEDS_CHURN in attacks and not options.churn:
         parser.error(f"{NEEDS_CHURN} spoils only who joins in mid-run: add --churn 0.3 --step-s 0.5")
-    common = options.nodes, options.steps, options.churn, options.step_s
     try:
         overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
-        swarm = Swarm(*common, options.new_keys, with_overrides(SHIPPED, overrides), options.own, options.model)
+        tuning = with_overrides(SHIPPED, overrides)
     except GossipError as error:
         parser.error(str(error))
-    report(rows(attacks, options.bad, options.splits, options.seeds, swarm), options.json)
+    common = {key: getattr(options, key) for key in ("nodes", "steps", "churn", "step_s", "new_keys", "own", "model")}
+    attackers = [(attack, bad) for attack in attacks for bad in ([0] if attack == NOBODY else options.bad)]
+    swarms = [Swarm(split, *each, tuning=tuning, **common) for split in options.splits for each in attackers]
+    report(rows(swarms, options.seeds), options.json)
 
 
 if __name__ == "__main__":

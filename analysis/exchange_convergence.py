@@ -12,14 +12,13 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from grid import Row, grid, scratch
+from grid import Row, grid
 from script import ArgumentParser, Option, main_of, report
+from simulated import simulation_of
 from workloads import experiment_of, standardised
 
 from gossip.mixing.mixer import Mixer
 from gossip.sim.conditions import Conditions
-from gossip.sim.simulation import Plan, Simulation
-from gossip.ui.listener import SimulationListener
 
 NODES, STEP_S, BATCH = 4, 0.02, 32
 
@@ -29,7 +28,7 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
     changes = {"data.partition": "classes(3)", "data.shards": NODES, "exchange": exchange}
     experiment = experiment_of("mlp", changes, seed, samples=NODES * steps * BATCH, learning_rate=rate, warmup=0.03)
     conditions = Conditions(delay_s=given.delay * STEP_S, loss=given.lost)
-    plan = Plan(nodes=NODES, seed=seed, conditions=conditions, step_s=STEP_S, together=True)
+    plan = {"nodes": NODES, "seed": seed, "conditions": conditions, "step_s": STEP_S, "together": True}
     respond, seen = Mixer.respond, []
 
     def recorded(*arguments: Any, **keywords: Any) -> Any:
@@ -38,8 +37,7 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
         seen.append(statistics)
         return answer, statistics
 
-    with scratch() as folder, patch.object(Mixer, "respond", recorded):
-        simulation = Simulation(standardised(experiment), plan, run_dir=folder, console=SimulationListener("", None))
+    with patch.object(Mixer, "respond", recorded), simulation_of(standardised(experiment), **plan) as simulation:
         result = simulation.run()
     row, models = {"worst": result["accuracy_min"], "mean": result["accuracy_mean"]}, [x for _, x in simulation.kept]
     if late := seen[len(seen) // 4 :]:

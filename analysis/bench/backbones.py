@@ -83,7 +83,6 @@ def main() -> None:
     names = given.names or list(BACKBONES)
     if unknown := set(names) - set(BACKBONES):
         parser.error(f"no backbone {', '.join(sorted(unknown))}; expected {', '.join(BACKBONES)}")
-    # On Linux a child's peak starts at this process's, so this comes before anything is loaded here.
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as children:
         peaks = {name: children.submit(memory_mb, name).result() for name in names}
     for name in names:

@@ -13,13 +13,8 @@ Their ratio does not vary with the machine's speed, as that to plain_cpu_s does,
 
 from __future__ import annotations
 
-import argparse
 import hashlib
-import json
-import resource
-import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -28,8 +23,10 @@ import _paths  # noqa: F401
 import psutil
 import torch
 from fine_tune_task import DEFAULT_MODEL, Learner, StandIn, Task, in_rounds, on_one_machine
+from live_swarm import Lab, calling
 from netlab import machines
 from script import ArgumentParser, Option, main_of, report
+from usage import peak_mb
 
 import gossip.torch
 from gossip.observe import read_events
@@ -37,7 +34,9 @@ from gossip.observe import read_events
 PLAIN_STEPS = 5
 
 
-def member(task: Task, number: int, ip: str, folder: Path) -> dict[str, Any]:
+def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
+    task, folder = Task(*fields), Path()
+
     def wait_for_all(stage: str) -> None:
         (folder / f"{stage}-{number}").touch()
         while len(list(folder.glob(f"{stage}-*"))) < task.members:
@@ -53,7 +52,7 @@ def member(task: Task, number: int, ip: str, folder: Path) -> dict[str, Any]:
     learner.step(1.0)
     found: dict[str, Any] = {"loss_before": learner.loss()}
     wait_for_all("loaded")
-    plain_s, found["plain_gb"] = plain_cpu_s(), _peak_gb()
+    plain_s, found["plain_gb"] = plain_cpu_s(), peak_mb() / 1e3
     for state in learner.optimizer.state.values():
         for each in state.values():
             each.zero_()
@@ -78,7 +77,7 @@ def member(task: Task, number: int, ip: str, folder: Path) -> dict[str, Any]:
                 print(f"{swarm.progress:.0%} of the run", file=sys.stderr, flush=True)
         found |= {"steps": steps, "cpu_s": (time.process_time() - began) / steps, "loop_cpu_s": learner.cpu_s / steps}
         began, found["mb_before_end"] = time.monotonic(), psutil.net_io_counters().bytes_sent / 1e6
-    found |= {"end_s": time.monotonic() - began, "gb": _peak_gb(), "mb": psutil.net_io_counters().bytes_sent / 1e6}
+    found |= {"end_s": time.monotonic() - began, "gb": peak_mb() / 1e3, "mb": psutil.net_io_counters().bytes_sent / 1e6}
     digest = hashlib.sha256()
     for each in learner.trained:
         digest.update(each.data.view(torch.uint8).numpy().data)
@@ -91,25 +90,21 @@ def member(task: Task, number: int, ip: str, folder: Path) -> dict[str, Any]:
     }
 
 
-def _peak_gb() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
-
-
 def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
     """What each member has found."""
     Learner(Task() if task.model in ("350m", "1b") else task, [0])  # downloads, which members cannot
-    with tempfile.TemporaryDirectory() as folder, machines(task.members) as hosts:
+    with machines(task.members) as hosts, Lab() as lab:
         hosts.slow_down(line, "30kb")
-        command = "env", "HF_HUB_OFFLINE=1", sys.executable, __file__, "--member"
         started = [
-            subprocess.Popen([*host.prefix, *command, json.dumps([task, number, host.ip, folder])])
+            lab.start(f"m{number}", host=host, program=calling(member, task, number, host.ip), HF_HUB_OFFLINE="1")
             for number, host in enumerate(hosts)
         ]
-        while any(codes := [each.poll() for each in started]) or None in codes:
-            if any(codes):
-                raise SystemExit("a member has failed: see above")
+        progress = lab.enter_context(started[0].err.open())
+        # `result` fails at once for a member that has failed, for which the others would wait for ever.
+        while len(found := [each.result() for each in started if each.process.poll() is not None]) < task.members:
+            sys.stderr.write(progress.read())
             time.sleep(0.5)
-        return [json.loads(Path(folder, f"{number}.json").read_text()) for number in range(task.members)]
+        return found
 
 
 def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
@@ -142,12 +137,9 @@ def main() -> None:
         seed=1,
         lead=0,
         line="10mbit",
-        member=Option(None, argparse.SUPPRESS, type=json.loads),
     ).parse_args()
-    if given.member:
-        fields, number, ip, folder = given.member
-        Path(folder, f"{number}.json").write_text(json.dumps(member(Task(*fields), number, ip, Path(folder))))
-        return
+    if Path(given.model).is_dir():  # members have another working directory
+        given.model = str(Path(given.model).absolute())
     given.rate = given.rate or (1e-3 if given.lora else 5e-5)
     report(swarm_of(Task(*(getattr(given, name) for name in Task._fields)), given.line))
 

@@ -14,15 +14,14 @@ from dataclasses import replace
 from functools import partial
 
 import _paths  # noqa: F401
-from grid import Row, grid, scratch
+from grid import Row, grid
 from script import Argument, ArgumentParser, Option, main_of, report
+from simulated import simulation_of
 from workloads import experiment_of
 
 from gossip.observe import read_events
 from gossip.sim.conditions import PRESETS
 from gossip.sim.routers import Router
-from gossip.sim.simulation import Plan, Simulation
-from gossip.ui.listener import SimulationListener
 
 CONDITIONS = replace(PRESETS["home"], unreachable=0.0, churn_per_min=0.0, speed_spread=1.0)
 KILLED_AT_S = 20.0
@@ -34,9 +33,8 @@ def play(given: Namespace, case: str, killed: bool, seed: int, reachable: str) -
     nodes, step_s, samples, partition = sizes[case]
     data = {"data.recipe": given.data, "data.partition": partition, "data.shards": nodes}
     experiment = experiment_of("mlp", data, samples=samples * given.longer)
-    plan = Plan(nodes=nodes, seed=seed, conditions=CONDITIONS, step_s=step_s, evaluates_nodes=False)
-    with scratch() as folder:
-        simulation = Simulation(experiment, plan, run_dir=folder, console=SimulationListener("", None))
+    plan = {"nodes": nodes, "seed": seed, "conditions": CONDITIONS, "step_s": step_s, "evaluates_nodes": False}
+    with simulation_of(experiment, **plan) as simulation:
         swarm = simulation.swarm
         swarm.is_checked = False
         for number in range(1, nodes) if reachable == "one" else ():

@@ -6,9 +6,10 @@ from dataclasses import replace
 from unittest import mock
 
 import numpy as np
-from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, dataset_of, shards_of
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, shards_of
 from numpy.typing import NDArray
 from simulated import mean_sent, simulate
+from workloads import dataset_of
 
 from gossip.mixing.config import PolicyConfig
 from gossip.models.interface import segments_of

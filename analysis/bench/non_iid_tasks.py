@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from workloads import dataset_of
 
 from gossip.data.partition import parse_partition
-from gossip.data.recipes import find_recipe
-from gossip.data.store import Dataset, load_dataset
 
 Vector = NDArray[np.float32]
 Shard = NDArray[np.int64]
@@ -35,11 +33,6 @@ class Row(NamedTuple):
     steps: int
     seed: int
     rate_factor: float = 1.0
-
-
-@functools.cache
-def dataset_of(name: str) -> Dataset:
-    return load_dataset(find_recipe(name))
 
 
 def shards_of(row: Row) -> list[Shard]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import statistics
-import tempfile
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,12 +10,14 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 import torch
-from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, dataset_of, shards_of
+from grid import scratch
+from non_iid_tasks import BATCH, FILTERS, GROUPS, HIDDEN, SPLITS, STEP_S, Row, Shard, Vector, shards_of
 from numpy.typing import NDArray
 from simulated import mean_sent, simulate
-from torch import nn
+from torch import multiprocessing, nn
+from torch_tasks import join_all
+from workloads import dataset_of
 
-import gossip.torch
 from gossip.loop.member import loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.observe import read_events
@@ -28,7 +28,7 @@ from gossip.sim.user_loops import UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 
-RATE, PATIENCE_S = 0.001, 1800.0
+RATE = 0.001
 
 
 def _inputs(images: NDArray[np.uint8]) -> torch.Tensor:
@@ -86,19 +86,29 @@ class Learner:
         return float(np.mean(torch.cat(said).numpy() == self._data.test_labels))
 
 
-def _member(row: Row, rule: Rule, number: int, shared: Any, folder: Path) -> None:
-    """shared: a barrier, and queues for the ticket and the accuracies."""
-    all_are_ready, tickets, accuracies = shared
-    learner, members = Learner(row, number, shards_of(row)[number]), SPLITS[row.split]
-    ticket = tickets.get(timeout=PATIENCE_S) if number else ""
-    options = {"steps": row.steps * members, "listen": "tcp://127.0.0.1:0", "folder": folder, "rule": rule}
-    with gossip.torch.join(learner.model, learner.optimizer, ticket, **options) as joined:
-        for _ in range(0 if number else members - 1):
-            tickets.put(joined.ticket)
-        all_are_ready.wait(PATIENCE_S)
+def _member(number: int, members: int, make: Callable, score: Callable, folder: Path, options: dict[str, Any]) -> None:
+    learner = make(number)
+    with join_all(learner.model, learner.optimizer, number, members, folder, **options) as joined:
         while not joined.is_over:
             learner.step()
-    accuracies.put(learner.accuracy())
+    sent = max(event.get("bytes_sent", 0) for event in read_events(folder / f"run{number}" / "events.jsonl"))
+    np.save(folder / f"{number}.npy", [score(learner), sent])
+
+
+def live(members: int, make: Callable[[int], Any], score: Callable[[Any], float], **options: Any) -> np.ndarray:
+    """Each member's final score and sent bytes, float[2, members]. If one of their processes fails, all end.
+
+    make: a learner from its number. options: of `gossip.torch.join`.
+    """
+    multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
+    with scratch() as folder:
+        arguments = members, make, score, folder, options
+        multiprocessing.start_processes(_member, arguments, members, start_method="forkserver")
+        return np.transpose([np.load(folder / f"{number}.npy") for number in range(members)])
+
+
+def _learner(row: Row, number: int) -> Learner:
+    return Learner(row, number, shards_of(row)[number])
 
 
 def _simulated(row: Row, rule: Rule) -> tuple[float, float]:
@@ -119,17 +129,6 @@ def swarm(row: Row, rule: Rule) -> tuple[float, float]:
     """The mean accuracy of the members' final models, and the bytes that a member has sent."""
     if row.trainer == "torch-simulated":
         return _simulated(row, rule)
-    processes, members = multiprocessing.get_context("forkserver"), SPLITS[row.split]
-    processes.set_forkserver_preload([__name__, "torch._dynamo"])
-    shared = processes.Barrier(members), processes.Queue(), processes.Queue()
-    with tempfile.TemporaryDirectory() as name:
-        folders = [Path(name, f"{number}") for number in range(members)]
-        started = [processes.Process(target=_member, args=(row, rule, n, shared, folders[n])) for n in range(members)]
-        for each in started:
-            each.start()
-        accuracies = [shared[2].get(timeout=PATIENCE_S) for _ in started]
-        for each in started:
-            each.join(PATIENCE_S)
-        logs = [log for folder in folders for log in folder.rglob("events.jsonl")]
-        sent = [max(event.get("bytes_sent", 0) for event in read_events(log)) for log in logs]
-    return statistics.fmean(accuracies), statistics.fmean(sent)
+    members = SPLITS[row.split]
+    accuracies, sent = live(members, partial(_learner, row), Learner.accuracy, steps=row.steps * members, rule=rule)
+    return accuracies.mean(), sent.mean()

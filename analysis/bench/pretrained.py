@@ -16,10 +16,9 @@ two parts need an idle machine. `python analysis/caltech101.py` has the accuracy
 
 from __future__ import annotations
 
-import json
+import math
 import os
 import random
-import re
 import shutil
 import statistics
 import subprocess
@@ -31,7 +30,8 @@ from pathlib import Path
 
 import _paths  # noqa: F401
 import numpy as np
-from script import ArgumentParser, Option, main_of, some_of
+from live_swarm import PATIENCE_S, GossipProcess, Lab
+from script import ArgumentParser, Option, main_of, progress, some_of
 
 import gossip
 from gossip.backbones import weights
@@ -171,51 +171,35 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
 
 
 def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
-    """The environment of a machine that has the weights, and no features."""
+    """The variables of a machine that has the weights, and no features."""
     weights.fetch(BACKBONES[backbone])
     cache.mkdir()
     if (cache_folder() / "backbones").is_dir():  # else they are in Hugging Face's cache
         (cache / "backbones").symlink_to(cache_folder() / "backbones")
-    return os.environ | {"GOSSIP_CACHE": str(cache), "PYTHONUNBUFFERED": "1"}
+    return {"GOSSIP_CACHE": str(cache), "PYTHONUNBUFFERED": "1"}
 
 
 def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
     classes = [photos for photos in shuffled(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
-    homes = [copy(classes[n::2], slice(20), folder / str(n) / "photos").parent for n in range(2)]
-    environments = [with_weights_only(BEST, home / "cache") for home in homes]
-    members: list[subprocess.Popen[bytes]] = []
+    homes = [copy(classes[n::2], slice(20), folder / str(n) / "photos") for n in range(2)]
+    caches = [with_weights_only(BEST, home.with_name("cache")) for home in homes]
 
-    def start(*words: str) -> None:
-        home, env = homes[len(members)], environments[len(members)]
-        with (home / "output").open("w") as output:
-            command = [sys.executable, "-m", "gossip", "node", "photos", *words]
-            members.append(
-                subprocess.Popen(command, cwd=home, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-            )
+    def start(number: int, *words: str) -> GossipProcess:
+        own = "--run-dir", f"n{number}", "--listen", "tcp://127.0.0.1:0"
+        return lab.start(f"n{number}", "node", homes[number], *words, *own, **caches[number])
 
-    began = time.monotonic()
-    try:
-        start("--classes", ",".join(photos[0].parent.name for photos in classes), "--listen", "tcp://127.0.0.1:0")
-        while not (ticket := re.search(r"--join (\S{40,})\s", said := (homes[0] / "output").read_text())):
-            if members[0].poll() is not None:
-                raise SystemExit(said)
-            time.sleep(0.2)
-        start("--join", ticket[1], "--listen", "tcp://127.0.0.1:0")
-        for home, member in zip(homes[::-1], members[::-1], strict=True):
-            failed = member.wait()
-            print((home / "output").read_text()[-1500:], file=sys.stderr)
-            if failed:
-                raise SystemExit(1)
-    finally:
-        for member in members:
-            member.kill()
-    seconds = time.monotonic() - began
-    (run,) = (homes[1] / "runs").iterdir()
-    events = [json.loads(line) for line in (run / "events.jsonl").read_text().splitlines()]
-    model, new = gossip.load_model(run), [photo for photos in classes for photo in photos[20:]]
+    with Lab(folder) as lab:
+        first = start(0, "--classes", ",".join(photos[0].parent.name for photos in classes))
+        second = start(1, "--join", first.wait_for_text("gossip node --join ", PATIENCE_S).split()[0])
+        for member in (second, first):
+            if member.wait(math.inf):
+                raise SystemExit(member.story())
+            progress(member.out.read_text()[-1500:])
+    seconds = time.time() - first.began_at
+    model, new = gossip.load_model(second.run), [photo for photos in classes for photo in photos[20:]]
     labels = [model.classes.index(photo.parent.name) for photo in new]
     found = model.evaluate(np.stack([model.read(photo) for photo in new]), labels)
-    sent = max(event.get("bytes_sent", 0) for event in events)
+    sent = max(event.get("bytes_sent", 0) for event in second.events)
     return {"new photos, %": 100 * found.accuracy, "seconds": seconds, "MB of the second member": sent / 1e6}
 
 
@@ -223,7 +207,7 @@ def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     found = {}
     for each in (10, 100):
         photos = copy(shuffled(data, seed)[:each], slice(30), folder / str(each))
-        env, began = with_weights_only(FAST, folder / f"cache{each}"), time.monotonic()
+        env, began = os.environ | with_weights_only(FAST, folder / f"cache{each}"), time.monotonic()
         peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST], env=env).split()[-1]
         found[f"{30 * each} photos, seconds"] = time.monotonic() - began
         found[f"{30 * each} photos, MB"] = int(peak_kb) / 1e3

@@ -6,7 +6,6 @@
     photos  ten classes of Caltech-101, drawn by the seed, with 24 photos to train on and 6 to test with. Members have
             disjoint or the same classes; in "mixed" three of the four are private. In "uneven", two private members
             have 8 photos each of seven classes, and a third without privacy has all of the others
-    bad     the same with four members of disjoint classes, and a fifth that attacks or releases false sums
     tables  public tables from the KEEL repository (Alcala-Fdez et al. 2011). A fifth of the rows tests the model, and
             three members divide the rest
     attack  a likelihood-ratio attack (Carlini et al., arXiv:2112.03570) on all that a private member releases of its
@@ -34,23 +33,22 @@ from pretrained import BEST, caltech, copy, shuffled
 
 from gossip.data.sources.features import of_new_rows
 from gossip.data.sources.scaling import scaled
-from gossip.data.store import Dataset, load_dataset
+from gossip.data.store import load_dataset
 from gossip.live.node_data import OwnData, PrivateData
 from gossip.privacy.class_sums import synthetic_features
 from gossip.privacy.gaussian import Budget, Mechanism, sums_by
 from gossip.privacy.head import head_from_sums
-from gossip.sim.bad_members import bad_workers, mislabelled
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import InlineWorkers
 from gossip.spec import Experiment
-from gossip.spec.members_data import Own, begin_with, in_form, parcel
+from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.private_data import guarantee_of
 from gossip.spec.run_settings import run_settings
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 
-FALSE_SUMS, CLASSES, TRAINED = "false sums", 10, 24
+CLASSES, TRAINED = 10, 24
 SHADOWS, FALSE_POSITIVES = 256, 0.01
 CONFIDENCE = 0.95
 
@@ -64,14 +62,9 @@ class WithoutNoise(Mechanism):
 
 
 def trained(
-    paths: Sequence[Path],
-    budgets: Sequence[Budget | None],
-    classes: Sequence[str],
-    seed: int,
-    steps: int,
-    bad: str = "",
+    paths: Sequence[Path], budgets: Sequence[Budget | None], classes: Sequence[str], seed: int, steps: int
 ) -> tuple[Experiment, Callable[[np.ndarray, np.ndarray], float]]:
-    """The experiment, and the accuracy of the first member's saved model in percent. bad: the last one's attack."""
+    """The experiment, and the accuracy of the first member's saved model in percent."""
     os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=paths[0].parent)
     owns = [Own(data=path, budget=budget) for path, budget in zip(paths, budgets, strict=True)]
     experiment = begin_with(owns[0], classes, "20 s", {"seed": seed})
@@ -82,23 +75,14 @@ def trained(
         data = PrivateData(experiment, prepared, guarantee) if guarantee else OwnData(experiment, prepared, 0.0)
         members[str(number)] = data
         os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=paths[0].parent)
-    if bad == FALSE_SUMS:
-        data.shared = (parcel(mislabelled(replace(data.dataset, train_images=20 * data.dataset.train_images)), 1.0)[0],)
 
-    def trainer_of(name: str, spoil: Callable[[Dataset], Dataset] = lambda dataset: dataset) -> Trainer:
+    def trainer_of(name: str) -> Trainer:
         own = members[name]
-        trainers[name] = Trainer(
-            experiment.train, seed, model, spoil(own.dataset), own.samples(0, 0), order_seed=int(name)
-        )
+        trainers[name] = Trainer(experiment.train, seed, model, own.dataset, own.samples(0, 0), order_seed=int(name))
         return trainers[name]
 
     def workers(machine: Machine) -> InlineWorkers:
-        name = machine.name
-        if bad in ("", FALSE_SUMS) or members[name] is not data:
-            return InlineWorkers(swarm.world, machine, trainer_of(name), every)
-        return bad_workers(
-            swarm.world, machine, lambda spoil: trainer_of(name, spoil), every, bad, lambda: swarm.nodes[name]
-        )
+        return InlineWorkers(swarm.world, machine, trainer_of(machine.name), every)
 
     swarm = SimSwarm(seed, run_settings(experiment, trainer_of("0").replica.fragments))
     swarm.is_checked = False
@@ -127,17 +111,11 @@ def on_photos(part: str, data: Path, budget: Budget, seed: int, folder: Path) ->
     if part == "attack":
         return attack(tests.train_images[:, 0, :, 0].astype(np.float64), tests.train_labels.astype(int), budget, seed)
 
-    def accuracy(paths: list[Path], budgets: Sequence[Budget | None], bad: str = "") -> float:
-        return trained(paths, budgets, names, seed, 400, bad)[1](tests.test_images, tests.test_labels)
+    def accuracy(paths: list[Path], budgets: Sequence[Budget | None]) -> float:
+        return trained(paths, budgets, names, seed, 400)[1](tests.test_images, tests.test_labels)
 
     disjoint = [member(f"disjoint{n}", classes[n::4]) for n in range(4)]
     kinds: dict[str, list[Budget | None]] = {"plain": [None] * 4, "private": [budget] * 4}
-    if part == "bad":
-        return {
-            f"{bad}, {kind}": accuracy([*disjoint, whole], [*budgets, None], bad)
-            for bad in ("random", "flip", "labels")
-            for kind, budgets in kinds.items()
-        } | {f"{FALSE_SUMS}, private": accuracy([*disjoint, whole], [budget] * 5, FALSE_SUMS)}
     splits = {"disjoint": disjoint, "same": [member(f"same{n}", classes, n, 4) for n in range(4)]}
     kinds["mixed"] = [budget, None, budget, budget]
     small = [member("small0", classes[3:], 0, 3), member("small1", classes[3:], 1, 3), member("large", classes[:3])]

@@ -53,7 +53,7 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
     if method.startswith("gossip"):
         cap = method.partition("-")[2]
         options = {"ip": ips[number], "steps": steps * len(ips), "upload": cap and f"{cap} mbit/s"}
-        rival, joined = None, join_all(member.model, member.optimizer, number, len(ips), **options)
+        rival, joined = None, join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
     else:
         rival, joined = Rival(method, member.model), contextlib.nullcontext()
         distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))

@@ -96,15 +96,17 @@ def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "12
 
 
 @contextlib.contextmanager
-def join_all(model: nn.Module, optimizer: Optimizer, number: int, members: int, **options: Any) -> Iterator[Swarm]:
-    """`join` the other members' processes, and wait for all. They meet through files in their working directory."""
-    file = Path("ticket")
+def join_all(
+    model: nn.Module, optimizer: Optimizer, number: int, members: int, folder: Path, **options: Any
+) -> Iterator[Swarm]:
+    """`join` the other members' processes, and wait for all. They meet through files in the folder."""
+    file, run = folder / "ticket", folder / f"run{number}"
     wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
-    with join(model, optimizer, file.read_text() if number else "", folder=f"run{number}", **options) as swarm:
+    with join(model, optimizer, file.read_text() if number else "", folder=run, **options) as swarm:
         if number == 0:
             write_atomically(file, swarm.ticket.encode())
-        Path(f"{number}.joined").touch()
-        wait_until(lambda: len(list(Path().glob("*.joined"))) == members, PATIENCE_S, "all join")
+        (folder / f"{number}.joined").touch()
+        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, PATIENCE_S, "all join")
         yield swarm
 
 

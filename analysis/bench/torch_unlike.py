@@ -18,12 +18,10 @@ scaling="members", and alone is one member without a swarm. A row has the mean a
 
 from __future__ import annotations
 
-import math
 import pydoc_data.topics
 import random
 import statistics
 import time
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,20 +31,20 @@ import non_iid_tasks
 import numpy as np
 import torch
 from grid import Row, grid
-from live_swarm import SHAKESPEARE, Lab
-from non_iid_torch import Learner
+from live_swarm import SHAKESPEARE
+from non_iid_torch import Learner, live
 from script import ArgumentParser, Option, main_of, report, some_of
-from torch_tasks import Member, join_all, letters_of, text_task
+from torch_tasks import Member, letters_of, text_task
+from workloads import dataset_of
 
 DIGITS = ((0, 1, 2, 3), (4, 5, 6), (7, 8, 9))
 LETTERS_MAX = 700_000  # of each kind of text
 IID, NON_IID = ("iid", "random"), ("non-iid", "unlike")  # two names for each split
-MEMBERS = {"digits": 3, "text": 4}
 
 
-def digits(run: Row, numbers: Sequence[int]) -> Learner:
+def digits(run: Row, *numbers: int) -> Learner:
     """A model that trains on the data of these members."""
-    labels = non_iid_tasks.dataset_of("mnist").train_labels
+    labels = dataset_of("mnist").train_labels
     order = np.random.default_rng(7).permutation(len(labels))
     common = order[: int(run["share"] * len(labels))]
     own = [np.append(np.flatnonzero(np.isin(labels, DIGITS[number])), common) for number in numbers]
@@ -55,7 +53,7 @@ def digits(run: Row, numbers: Sequence[int]) -> Learner:
     return Learner(row, numbers[0], shard, non_iid_tasks.BATCH * len(numbers))
 
 
-def text(run: Row, numbers: Sequence[int]) -> Member:
+def text(run: Row, *numbers: int) -> Member:
     draw = random.Random(1)
     pairs = [(draw.randrange(10**4), draw.randrange(10**4)) for _ in range(LETTERS_MAX // 15)]
     kinds = (
@@ -70,32 +68,23 @@ def text(run: Row, numbers: Sequence[int]) -> Member:
     return Member(text_task(shards, held_out, 50), numbers, 0.002 * run["rate"], run["seed"])
 
 
-LEARNERS = {"digits": digits, "text": text}
+def percent_correct(learner: Learner) -> float:
+    return 100 * learner.accuracy()
 
 
-def score(run: Row, numbers: Sequence[int]) -> float:
-    """Train one model on the data of these members; with gossip, as a live member."""
-    learner, members = LEARNERS[run["task"]](run, numbers), MEMBERS[run["task"]]
-    if run["method"].startswith("gossip"):
-        options = {"steps": run["steps"] * members, "scaling": "none" if run["method"] == "gossip" else "members"}
-        with join_all(learner.model, learner.optimizer, numbers[0], members, **options) as swarm:
-            while not swarm.is_over:
-                learner.step()
-    else:
-        for _ in range(run["steps"]):
-            learner.step()
-    return learner.loss() if run["task"] == "text" else 100 * learner.accuracy()
+TASKS = {"digits": (3, digits, percent_correct), "text": (4, text, Member.loss)}  # members, a learner, and its score
 
 
 def play(**run: Any) -> Row:
-    began, numbers = time.monotonic(), range(MEMBERS[run["task"]])
+    began, (members, make, score) = time.monotonic(), TASKS[run["task"]]
+    learner = make(run, *range(members if run["method"] == "all-reduce" else 1))  # also downloads for live members
     if run["method"].startswith("gossip"):
-        LEARNERS[run["task"]](run, [0])  # downloads the data once, or fails before any process starts
-        with Lab() as lab:
-            started = [lab.call(f"m{number}", score, run, [number]) for number in numbers]
-            scores = [process.result(math.inf) for process in started]
+        scaling = "none" if run["method"] == "gossip" else "members"
+        scores, _ = live(members, partial(make, run), score, steps=run["steps"] * members, scaling=scaling)
     else:
-        scores = [score(run, [0] if run["method"] == "alone" else numbers)]
+        for _ in range(run["steps"]):
+            learner.step()
+        scores = [score(learner)]
     mean, worst = statistics.fmean(scores), max(scores) if run["task"] == "text" else min(scores)
     return {"score": round(mean, 3), "worst": round(worst, 3), "seconds": round(time.monotonic() - began)}
 
@@ -104,7 +93,7 @@ def main() -> None:
     given = ArgumentParser(
         __doc__,
         json=False,
-        tasks=some_of(MEMBERS),
+        tasks=some_of(TASKS),
         splits=Option(["unlike", "random"], choices=[*NON_IID, *IID]),
         methods=Option(["all-reduce", "gossip"], choices=["all-reduce", "gossip", "gossip-scaled", "alone"]),
         share=Option([0.0], "part of all data that everybody has"),

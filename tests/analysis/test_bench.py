@@ -99,3 +99,10 @@ def test_a_contact_sheet_of_an_unknown_recipe_ends_in_one_line(tmp_path: Path) -
     words = [sys.executable, BENCH.parent / "contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch"]
     result = subprocess.run(words, capture_output=True, text=True, check=False)
     assert result.returncode == 1 and len(result.stderr.splitlines()) == 1 and "no such recipe" in result.stderr
+
+
+@pytest.mark.posix("the peak memory")
+def test_a_members_peak_memory_is_not_that_of_the_script_that_started_it() -> None:
+    ballast = b"x" * 150_000_000
+    peak_mb = subprocess.check_output([sys.executable, "-c", "import usage; print(usage.peak_mb())"], cwd=BENCH)
+    assert 1 < float(peak_mb) < len(ballast) / 1e6
