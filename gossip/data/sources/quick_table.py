@@ -3,8 +3,8 @@
 What is unusual about a table, such as lines above its heading or cells too many, is left to text_table.py, as are small
 ones, since the kernel must be compiled once.
 
-Opening 100,000 rows of 31 numbers (26 MB) takes a third of the CPU time of text_table.py, and about half of its memory.
-With pyarrow.csv, an optional package of 190 MB, it takes twice as long, imports included.
+Opening 100,000 rows of 31 numbers takes a fifth of the CPU time of text_table.py, and half of its memory. pyarrow.csv
+is nearly as fast, but needs 1.5 times the memory, and is an optional package of 190 MB (analysis/bench/csv_readers.py).
 """
 
 from __future__ import annotations
