@@ -1,57 +1,90 @@
 """Which exchange settings bring every node of a non-IID swarm to a good model in the fewest steps?
 
-Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. They are simulated,
-with steps of 20 ms. What counts is the final model of the worst node. "failed", "refused" and "momentum_mixed" are
-shares of the blocks offered after the run's first quarter, and "distance" is the partners' mean distance then.
-"distance_after" is the largest of a final model from the mean model. Both are relative to the model's norm.
+Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. They step in turn in
+one process, and exchange blocks without projections or defence. What counts is the final model of the worst node.
+"distance" is the largest of a node from the mean model, relative to that model's norm, before and after the final
+averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's first quarter.
 """
 
+import random
 from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
-from typing import Any
-from unittest.mock import patch
 
 import numpy as np
+from bare_exchange import Side
 from grid import Row, grid
 from script import ArgumentParser, Option, main_of, report
-from simulated import simulation_of
-from workloads import experiment_of, standardised
+from workloads import dataset_of, experiment_of, shard_trainer, standardised
 
-from gossip.mixing.mixer import Mixer
-from gossip.sim.conditions import Conditions
+from gossip.mixing.mixer import MixStatistics
 
-NODES, STEP_S, BATCH = 4, 0.02, 32
+NODES, FINAL_ROUNDS = 4, 12
+
+
+class DelayedExchanges:
+    """An offer travels `delay` steps to a random peer, and the answer as many back, unless it is lost."""
+
+    def __init__(self, sides: list[Side], delay: int, lost: float, seed: int) -> None:
+        self._sides, self._delay, self._lost, self._rng = sides, delay, lost, random.Random(seed)
+        self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
+        self.seen: list[MixStatistics] = []
+
+    def offer(self, i: Side, share: float, step: int, skip_in_flight: bool) -> None:
+        j = self._rng.choice([other for other in self._sides if other is not i])
+        request = i.mixer.offer(i.x, share, skip_in_flight, i.momentum)
+
+        def arrive() -> None:
+            answer, statistics = j.mixer.respond(j.x, request, j.momentum)
+            self.seen.append(statistics)
+            apply = partial(i.mixer.apply, i.x, request.offered, answer, i.momentum)
+            give_up = partial(i.mixer.give_up, request.blocks)
+            self._due[step + 2 * self._delay].append(give_up if self._rng.random() < self._lost else apply)
+
+        if request is not None:
+            self._due[step + self._delay].append(arrive)
+
+    def deliver(self, step: int) -> None:
+        while self._due and min(self._due) <= step:
+            for act in self._due.pop(min(self._due)):
+                act()
+
+
+def distance(sides: list[Side]) -> float:
+    mean = np.mean([side.x for side in sides], 0)
+    return max(float(np.linalg.norm(side.x - mean) / np.linalg.norm(mean)) for side in sides)
 
 
 def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
-    exchange = {"every_steps": every, "blocks": blocks, "momentum": momentum}
-    changes = {"data.partition": "classes(3)", "data.shards": NODES, "exchange": exchange}
-    experiment = experiment_of("mlp", changes, seed, samples=NODES * steps * BATCH, learning_rate=rate, warmup=0.03)
-    conditions = Conditions(delay_s=given.delay * STEP_S, loss=given.lost)
-    plan = {"nodes": NODES, "seed": seed, "conditions": conditions, "step_s": STEP_S, "together": True}
-    respond, seen = Mixer.respond, []
-
-    def recorded(*arguments: Any, **keywords: Any) -> Any:
-        """Events do not tell refused blocks from others that failed."""
-        answer, statistics = respond(*arguments, **keywords)
-        seen.append(statistics)
-        return answer, statistics
-
-    with patch.object(Mixer, "respond", recorded), simulation_of(standardised(experiment), **plan) as simulation:
-        result = simulation.run()
-    row, models = {"worst": result["accuracy_min"], "mean": result["accuracy_mean"]}, [x for _, x in simulation.kept]
-    if late := seen[len(seen) // 4 :]:
-        row["distance"] = np.mean([each.relative_distance for each in late])
-        for name in ("failed", "refused", "momentum_mixed"):
-            row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
-    mean = np.mean(models, 0)
-    return row | {"distance_after": float(np.linalg.norm(models - mean, axis=1).max() / np.linalg.norm(mean))}
+    changes = {"data.partition": "classes(3)", "data.shards": NODES}
+    experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate, warmup=0.03))
+    trainers = [shard_trainer(experiment, dataset_of("mnist"), node, NODES * seed + node) for node in range(NODES)]
+    sides = [Side.of(trainer, node, momentum == "on") for node, trainer in enumerate(trainers)]
+    exchanges = DelayedExchanges(sides, given.delay, given.lost, seed)
+    for step in range(steps):
+        exchanges.deliver(step)
+        for node, trainer in enumerate(trainers):
+            trainer.progress = step / steps
+            trainer.step()
+            if (step + every * node // NODES) % every == 0:
+                # Skipping only above two periods is too late: all blocks every 4 steps, with a delay of 4, gave 15 %.
+                exchanges.offer(sides[node], blocks, step, skip_in_flight=2 * given.delay > every)
+    exchanges.deliver(steps + 2 * given.delay)
+    late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(sides)}
+    for name in ("failed", "refused", "momentum_mixed"):
+        row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
+    for side in sides * FINAL_ROUNDS:
+        exchanges.offer(side, 1.0, 0, skip_in_flight=False)
+        exchanges.deliver(2 * given.delay)
+    accuracies = [trainer.evaluate(full=True).accuracy for trainer in trainers]
+    return {"worst": min(accuracies), "mean": np.mean(accuracies), **row, "distance_after": distance(sides)}
 
 
 def main() -> None:
     axes = {"steps": [2000], "every": [8], "blocks": [0.25], "rate": [0.05], "seed": [1]}
     axes["momentum"] = Option(["off"], "whether it is averaged too", choices=["on", "off"])
-    delay, lost = Option(1, "one way, in steps"), Option(0.0, "share of the offers, and of the answers")
+    delay, lost = Option(1, "one way, in steps"), Option(0.0, "share of the answers")
     given = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
     report(grid(partial(play, given), **{name: getattr(given, name) for name in axes}))
 
