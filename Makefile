@@ -21,6 +21,8 @@ KERNELS = from gossip.kernels import compiling, step; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
 # One worker more than there are cores, since tests with real processes wait for half of their time.
 WORKERS := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+# tests/torch has only slow tests, and importing it takes as long as importing all others.
+FAST := $(WORKERS) --dist worksteal --ignore tests/torch
 # Tests that share an expensive fixture (xdist_group) go to the same worker. They start in the order of tests/conftest.py.
 SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rs --durations=12 --durations-min=30
 
@@ -39,13 +41,12 @@ install: $(RUNTIME)
 
 install-tests: $(ANALYSIS) $(TORCH)
 
-# Kernels that have changed are compiled here once; each worker of pytest would compile them for itself.
-# tests/torch has only slow tests, and importing it takes as long as importing all others.
+# Changed kernels and tests are compiled here once, beside mypy; each worker of pytest would compile them for itself.
 test: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@$(BIN)/gossip warmup >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
-	$(PYTEST) $(WORKERS) --dist worksteal --ignore tests/torch
+	@{ $(BIN)/gossip warmup; $(PYTEST) $(FAST) --collect-only; } >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
+	$(PYTEST) $(FAST)
 
 check: install-tests docs
 	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"
