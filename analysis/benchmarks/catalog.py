@@ -144,6 +144,7 @@ CLASSES = Benchmark(
             ("built-in, 3 members", "built-in", "apart", "batch", 2),
             ("built-in, 3, no normalisation", "built-in", "apart", "none", 2),
             ("built-in, 8 members", "built-in", "dirichlet-8", "batch", 2),
+            ("built-in, 16 members", "built-in", "dirichlet-16", "batch", 2),
             ("PyTorch, 3 members", "torch-simulated", "apart", "batch", 4),
             ("PyTorch, 8 members", "torch-simulated", "dirichlet-8", "batch", 4),
         )

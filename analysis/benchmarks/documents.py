@@ -77,7 +77,7 @@ def headlines() -> str:
             sent("gossip, default settings"),
             f"4-bit DiLoCo: {sent('DiLoCo, 4 bits, H = 16')}; all-reduce: {sent('all-reduce, float32')}",
         ),
-        "Non-IID CIFAR-10, points below pooled data, over five settings on a LAN; simulated": (
+        "Non-IID CIFAR-10, points below pooled data, over six settings on a LAN; simulated": (
             gap("gossip"),
             f"the better of FedAvg and SCAFFOLD at equal bytes: {gap('FedAvg', 'SCAFFOLD')}",
         ),
