@@ -7,23 +7,29 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
+import lzma
 import os
 import re
+import shutil
 import socket
+import subprocess
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4")
+RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4", "a4f7bdc")
+CHECKOUT = Path(__file__).resolve().parents[2]
 STORED = Path(__file__).parent / "stored"
 ANY_PORT = "tcp://127.0.0.1:0"
 # In text files, these stand for the folder in which the files were made, and for the ports that were free then.
 FOLDER, PORT = "@FOLDER@", "@PORT@"
 LOCAL_ADDRESS = r"(127\.0\.0\.1[\]a-z.]*):\d{5}"  # also in IPv6 notation, or as a meeting point
 TEXT_SUFFIXES = (".json", ".jsonl", ".toml", ".member", ".txt", ".log")
+LARGE_BYTES = 1_000_000  # a larger file is stored as NAME.xz, and only a test that needs it calls `expand`
 
 
 def answers(release: str) -> dict[str, Any]:
@@ -35,6 +41,13 @@ def contents(release: str) -> dict[str, bytes]:
         return {name: archive.read(name) for name in archive.namelist()}
 
 
+def extract_sources(release: str, folder: Path) -> None:
+    """The release's files from the git history, without its tests. Raises OSError or CalledProcessError."""
+    archive = subprocess.check_output(["git", "archive", "--format=zip", release], cwd=CHECKOUT)
+    with zipfile.ZipFile(io.BytesIO(archive)) as files:
+        files.extractall(folder, [name for name in files.namelist() if not name.startswith("tests/")])
+
+
 def with_placeholders(text: str, folder: Path) -> str:
     return re.sub(LOCAL_ADDRESS, rf"\1:{PORT}", text.replace(str(folder), FOLDER))
 
@@ -42,10 +55,20 @@ def with_placeholders(text: str, folder: Path) -> str:
 def pack(folder: Path, release: str) -> None:
     with zipfile.ZipFile(STORED / f"{release}.zip", "w") as archive:
         for path in sorted(filter(Path.is_file, folder.rglob("*"))):
-            content = path.read_bytes()
+            name, content = path.relative_to(folder).as_posix(), path.read_bytes()
             if path.suffix in TEXT_SUFFIXES:
                 content = with_placeholders(content.decode(), folder).encode()
-            archive.writestr(zipfile.ZipInfo(path.relative_to(folder).as_posix()), content, zipfile.ZIP_DEFLATED)
+            elif len(content) > LARGE_BYTES:
+                name, content = f"{name}.xz", lzma.compress(content)
+            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
+
+
+def expand(folder: Path) -> None:
+    """Decompress the large files below an unpacked folder."""
+    for path in list(folder.rglob("*.xz")):
+        with lzma.open(path) as packed, path.with_suffix("").open("wb") as file:
+            shutil.copyfileobj(packed, file)
+        path.unlink()
 
 
 @contextlib.contextmanager

@@ -2,7 +2,7 @@
 
 `stored/` has files that the releases made (see `archives.py`), and `interface/` their commands, keys and names. If a
 test here fails, users' files or programs would break: change the code, not these records. tests/net/test_versions.py
-covers the wire protocol.
+and test_live_members.py cover the wire protocol.
 """
 
 from __future__ import annotations

@@ -252,3 +252,23 @@ def cached_photo(run: str, photo: str) -> Any:
     trained = load_model(run)
     features = FeatureCache(find_backbone(trained.backbone)).get(Path(photo).read_bytes())
     return {"features": features, "probabilities": trained.predict(features[None])[1].tolist()}
+
+
+# -- Since a4f7bdc ----------------------------------------------------------------------------------
+
+
+def ledger() -> Any:
+    """Each private release, with a digest in place of its samples and of each set of hashes, and their total cost."""
+    from gossip.privacy.ledger import releases, total_of
+
+    def digested(value: Any) -> Any:
+        if isinstance(value, msgspec.Struct):
+            return {name: digested(each) for name, each in msgspec.structs.asdict(value).items()}
+        if isinstance(value, frozenset):
+            return np.frombuffer(b"".join(sorted(value)), np.uint8)
+        if isinstance(value, list):
+            return list(map(digested, value))
+        return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
+
+    found = list(releases())
+    return {"releases": digested(found), "total": total_of([each.budget for each in found])}

@@ -33,6 +33,7 @@ COMMANDS = [
     ("57cecc6", "sweep", "sweep short.toml --grid train.momentum=0.5,0.9 --samples 500 --folder sweep"),
     ("8b88276", "data-look", "data look prepared/pictures --sheet sheet.png"),
     ("8b88276", "data-prepare", "data prepare table.csv --out again"),
+    ("8b88276", "data-prepare-pictures", "data prepare pictures --size 8 --out again"),
     ("b820ec1", "thanks", "thanks runs/stopped"),
     ("b17fee4", "eval", "eval runs/finished"),
     ("b17fee4", "predict-many", "predict runs/finished other.csv --out classes.csv"),

@@ -20,7 +20,14 @@ from tests.released.readers import answer, board_client, gossip, plain, read_jso
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files", "slow_steps")]
 
-PAIRS = [("57cecc6", "stopped"), ("8b88276", "stopped"), ("b820ec1", "own"), ("b17fee4", "own"), ("b17fee4", "stopped")]
+PAIRS = [
+    ("57cecc6", "stopped"),
+    ("8b88276", "stopped"),
+    ("b820ec1", "own"),
+    ("b17fee4", "own"),
+    ("b17fee4", "stopped"),
+    ("a4f7bdc", "own"),
+]
 # `seen_at` is set back on purpose (mixing/trust.py). The other two belong to heuristics that no longer exist.
 NOT_RESTORED = re.compile(r"/counters/policy/(alignment|trust/peers/\d+/1/(seen_at|is_proven)):")
 

@@ -14,7 +14,7 @@ from tests.released.settings import released
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released-scripts"), pytest.mark.posix("the benchmarks")]
 
-OPTIONAL_PACKAGES = ("torch", "torchvision", "matplotlib", "sklearn", "pandas", "scipy")
+OPTIONAL_PACKAGES = ("torch", "torchvision", "transformers", "peft", "matplotlib", "sklearn", "pandas", "scipy")
 
 
 @pytest.fixture(scope="module")

@@ -71,7 +71,7 @@ def test_no_stored_file_names_a_folder_or_port_of_its_machine(release: str) -> N
 
 
 def test_the_folder_stays_small_even_when_unpacked() -> None:
-    """Every clone carries it."""
+    """Every clone carries it. Large files count as they are stored, since few tests decompress them."""
     paths = [
         path for path in Path(__file__).parent.rglob("*") if path.is_file() and path.suffix not in (".pyc", ".zip")
     ]

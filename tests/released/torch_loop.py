@@ -1,4 +1,4 @@
-"""A user's PyTorch loop, which every release since 8b88276 can run."""
+"""Users' PyTorch loops. Every release since 8b88276 can run `Loop`, and every one since a4f7bdc the others."""
 
 from __future__ import annotations
 
@@ -10,6 +10,15 @@ import gossip.torch
 from tests.released.archives import ANY_PORT
 
 SAVED_STEPS = 25
+PRIVATE_STEPS, UNSAVED_STEPS = 40, 6  # the private loop's limit, and the steps that it made after it was saved
+# The side of a square layer in each size class of docs/torch.md. The limits are 524,288 and 16.8 million values.
+SIDES = {"small": 128, "medium": 730, "streamed": 4100}
+# Starting weights are stored in 16 bits for a model in bfloat16, and else in 32.
+LARGE_LOOPS = {
+    "medium": (SIDES["medium"], torch.float32),
+    "medium-bfloat16": (SIDES["medium"], torch.bfloat16),
+    "streamed": (SIDES["streamed"], torch.float32),
+}
 
 
 class Loop:
@@ -42,3 +51,41 @@ class Loop:
         tables = [self.model.state_dict(), *self.optimizer.state.values()]
         tensors = [{name: tensor.tolist() for name, tensor in table.items()} for table in tables]
         return {"tensors": tensors, "rates": self.scheduler.get_last_lr()}
+
+
+class LargeLoop(Loop):
+    """One large layer whose weights repeat, and shrink by 2 % in each step. So its files compress to almost nothing."""
+
+    def __init__(self, name: str) -> None:
+        side, dtype = LARGE_LOOPS[name]
+        self.model = torch.nn.Linear(side, side, bias=False, device="meta", dtype=dtype)
+        period = (torch.arange(1021) ** 3 % 1021 - 510) / 1024  # a prime length, so that adjacent blocks differ
+        weights = period.to(dtype).repeat(side * side // len(period) + 1)[: side * side].clone()
+        self.model.weight = torch.nn.Parameter(weights.view(side, side))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
+
+    def train(self, steps: int) -> None:
+        for _ in range(steps):
+            self.model.weight.grad = self.model.weight.detach().clone()
+            self.optimizer.step()
+            self.scheduler.step()
+
+
+class PrivateLoop(Loop):
+    """A linear regression with Opacus."""
+
+    def __init__(self) -> None:
+        from opacus import PrivacyEngine
+
+        torch.manual_seed(0)
+        self.inputs, model = torch.randn(16, 3), torch.nn.Linear(3, 1)
+        self.engine = PrivacyEngine(accountant="rdp")
+        self.model, self.optimizer, _ = self.engine.make_private(
+            module=model,
+            optimizer=torch.optim.SGD(model.parameters(), 0.02),
+            data_loader=torch.utils.data.DataLoader(torch.utils.data.TensorDataset(self.inputs), 16),
+            noise_multiplier=1.0,
+            max_grad_norm=1.0,
+        )
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)

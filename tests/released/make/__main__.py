@@ -8,17 +8,13 @@ Existing files are never made again to let a test pass.
 from __future__ import annotations
 
 import argparse
-import io
 import os
 import subprocess
 import sys
 import tempfile
-import zipfile
 from pathlib import Path
 
-from tests.released.archives import RELEASES
-
-CHECKOUT = Path(__file__).resolve().parents[3]
+from tests.released.archives import CHECKOUT, RELEASES, extract_sources
 
 
 def main() -> None:
@@ -30,9 +26,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         sources = (options.keep or Path(temporary)).resolve() / options.commit
         if not sources.exists():
-            archive = subprocess.check_output(["git", "archive", "--format=zip", options.commit], cwd=CHECKOUT)
-            with zipfile.ZipFile(io.BytesIO(archive)) as files:
-                files.extractall(sources, [name for name in files.namelist() if not name.startswith("tests/")])
+            extract_sources(options.commit, sources)
         environment = os.environ | {"PYTHONPATH": f"{sources}{os.pathsep}{CHECKOUT}"}
         for stage in ["answers"] if options.answers_only else ["files", "answers"]:
             command = [sys.executable, "-m", "tests.released.make.stages", stage, options.commit]

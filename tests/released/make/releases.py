@@ -5,15 +5,19 @@ This runs with the release's code, in an empty folder. So modules have the names
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import socket
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
 import safetensors.numpy
 
+from tests.privacy.patients import write_patients
 from tests.released.make import inputs
 from tests.released.make.processes import finished_run, node, running, save_ticket, stopped_pair, wait_for_exchanges
 from tests.released.readers import board_client, gossip, output, read_json
@@ -61,6 +65,12 @@ QUESTIONS = {
         "exported runs/finished",
         "cached_photo runs/dinov2-small photos/top/0.png",
         "cached_photo runs/mobilenetv3-large photos/top/0.png",
+    ],
+    "a4f7bdc": [
+        "gossip eval runs/finished",
+        "gossip predict runs/finished other.csv",
+        "gossip status runs/finished",
+        "ledger",
     ],
 }
 
@@ -147,12 +157,19 @@ def saved_loop() -> None:
     from tests.released.torch_loop import SAVED_STEPS, Loop
 
     loop = Loop()
-    with loop.join(steps=1000, folder="loops/run") as swarm:
+    with killed_at_the_end(loop, "loops/run") as swarm:
         loop.train(SAVED_STEPS)
         loop.save("loop.pt", swarm)
-        shutil.copytree("loops", "as-saved")
-    shutil.rmtree("loops")
-    Path("as-saved").rename("loops")  # as if the process had been killed after saving
+
+
+@contextlib.contextmanager
+def killed_at_the_end(loop: Any, folder: str, **options: Any) -> Iterator[Any]:
+    """Begins a swarm, and leaves its folder as if the process had been killed at the end of the block."""
+    with loop.join(steps=1000, folder=folder, **options) as swarm:
+        yield swarm
+        shutil.copytree(folder, "as-saved")
+    shutil.rmtree(folder)
+    Path("as-saved").rename(folder)
 
 
 def make_b820ec1() -> None:
@@ -220,3 +237,44 @@ def make_b17fee4() -> None:
         endless = inputs.experiment("endless", train=keys | {"steps_per_s": 100})
         stopped_pair("stopped", [endless, "--meet", f"127.0.0.1:{port}"], DATA)
     saved_loop()
+
+
+def make_a4f7bdc() -> None:
+    private_swarm()
+    saved_loop()
+    large_loops()
+    private_loop()
+
+
+def private_swarm() -> None:
+    """A table that is released twice, and a stopped member that trains on the second release. Its peer is not private.
+
+    Both releases are made in this process, so that they can have few synthetic rows.
+    """
+    write_patients("patients.csv", 300)
+    write_patients("other.csv", 60, seed=1)
+    with patch("gossip.privacy.rows.ROWS", 200):
+        finished_run("first", "patients.csv", "--epsilon", "8", "--delta", "1e-7")
+        finished_run("finished", "patients.csv", "--epsilon", "8", "--total-epsilon", "13")
+    shutil.rmtree("runs/first")
+    stopped_pair("own", ["patients.csv", "--epsilon", "8", "--time", "9 h"], ["other.csv"])
+
+
+def large_loops() -> None:
+    from tests.released.torch_loop import LARGE_LOOPS, LargeLoop
+
+    for name in LARGE_LOOPS:
+        loop = LargeLoop(name)
+        with killed_at_the_end(loop, f"{name}/run") as swarm:
+            loop.train(1)
+            loop.save(f"{name}/loop.pt", swarm)
+
+
+def private_loop() -> None:
+    from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop
+
+    loop = PrivateLoop()
+    with killed_at_the_end(loop, "opacus/run", private_steps=PRIVATE_STEPS) as swarm:
+        loop.train(SAVED_STEPS)
+        loop.save("opacus/loop.pt", swarm)
+        loop.train(UNSAVED_STEPS)

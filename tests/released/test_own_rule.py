@@ -1,0 +1,69 @@
+"""A rule and a compressor that were written for 0.5.0 still run, in the simulator and in PyTorch loops."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import gossip
+from gossip.observe import read_events
+from tests.released.own_rule import CALLS, Halves, Pinning, Repeating
+from tests.released.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released")]
+
+DIGITS = {"data": {"recipe": "glyphs", "shards": 3}, "model": {"preset": "mlp"}, "train": {"samples": 10_000}}
+METHODS = ("init", "step", "offer", "exchange", "weights", "controls", "reset")
+
+
+@pytest.fixture(autouse=True)
+def no_calls() -> None:
+    CALLS.clear()
+
+
+def test_a_simulation_learns_with_an_own_rule_and_compressor(tmp_path: Path) -> None:
+    rule = Repeating(name="repeating", codec=Halves())
+    run = gossip.simulate(DIGITS, nodes=3, step_s=0.02, rule=rule, folder=tmp_path / "run")
+    mixed = list(read_events(tmp_path / "run" / "events.jsonl", names=["exchange_mixed"]))
+    assert run.result["accuracy_mean"] > 0.8
+    assert [name for name in METHODS if not CALLS[name]] == []
+    assert min(CALLS[f"codec.{name}"] for name in ("offer", "answer", "apply")) >= len(mixed) > 20
+
+
+@pytest.mark.usefixtures("patient_loops")
+def test_loops_exchange_with_an_own_rule_and_compressor(tmp_path: Path) -> None:
+    pytest.importorskip("torch").set_num_threads(1)
+    from tests.released.torch_loop import Loop
+
+    rule, first, second = Repeating(name="repeating", codec=Halves()), Loop(), Loop()
+    second.optimizer.param_groups[0]["lr"] = 0.0  # so only exchanges move its parameters
+    with (
+        first.join(steps=10**9, folder=tmp_path / "first", rule=rule) as swarm,
+        second.join(swarm.ticket, folder=tmp_path / "second", rule=rule),
+    ):
+        joined_with = second.model[0].weight.detach().clone()
+
+        def has_followed() -> bool:
+            first.train(1)
+            second.train(1)
+            return CALLS["exchange"] >= 10 and (second.model[0].weight - joined_with).abs().max() > 0.05
+
+        wait_until(has_followed, every_s=0.005)
+
+
+@pytest.mark.usefixtures("patient_loops")
+def test_an_own_rule_changes_the_model_of_a_loop(tmp_path: Path) -> None:
+    pytest.importorskip("torch").set_num_threads(1)
+    from tests.released.torch_loop import Loop
+
+    loop = Loop()
+    loop.optimizer.param_groups[0]["lr"] = 0.0
+    with loop.join(steps=10**9, folder=tmp_path / "run", rule=Pinning(name="pinning")):
+
+        def is_pinned() -> bool:
+            loop.train(1)
+            return loop.model[0].weight[0, 0].item() == pytest.approx(0.25)
+
+        assert loop.model[0].weight[0, 0].item() != pytest.approx(0.25)
+        wait_until(is_pinned, every_s=0.005)

@@ -1,0 +1,49 @@
+"""The privacy budget that a release has spent stays spent, and is not spent again.
+
+The stored ledger has two private releases of patients.csv, each at epsilon 8. Together they make 11.7.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from gossip.errors import DataError
+from tests.released.archives import answers
+from tests.released.nodes import resumed
+from tests.released.readers import answer, gossip
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("released"),
+    pytest.mark.usefixtures("files"),
+    pytest.mark.parametrize("release", ["a4f7bdc"]),
+]
+
+
+def assert_nothing_more_is_spent(release: str, result: dict[str, object]) -> None:
+    before = answers(release)["ledger"]
+    assert [result["epsilon"], result["delta"]] == before["total"]
+    assert len(answer("ledger")["releases"]) == len(before["releases"])
+
+
+@pytest.mark.usefixtures("slow_steps")
+def test_a_private_member_resumes_with_its_budget(release: str) -> None:
+    step = answers(release)["checkpoint runs/own"][0]["step"]
+    with resumed("runs/own") as node:
+        assert node.wait_for("restored")["step"] == step
+    assert_nothing_more_is_spent(release, node.result())
+
+
+def test_a_new_run_uses_the_stored_release_again(release: str) -> None:
+    shutil.rmtree("cache")  # so the synthetic samples have to come from the ledger
+    words = "train patients.csv --epsilon 8 --nodes 1 --alone-steps 0 --run-dir new"
+    assert_nothing_more_is_spent(release, gossip(*words.split()))
+
+
+def test_a_part_of_the_released_rows_is_recognised_under_another_name() -> None:
+    Path("part.csv").write_text("".join(Path("patients.csv").read_text().splitlines(keepends=True)[:200]))
+    with pytest.raises(DataError, match=r"epsilon 11\.7 is spent"):
+        gossip("train", "part.csv", "--epsilon", "8", "--nodes", "1")

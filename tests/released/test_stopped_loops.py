@@ -1,0 +1,88 @@
+"""Loops with a large model or with Opacus go on with what a release has left in their run folders."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.released.archives import expand
+from tests.released.comparing import changed_values
+from tests.released.readers import read_json
+from tests.released.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("released"),
+    pytest.mark.usefixtures("files", "patient_loops", "one_thread"),
+    pytest.mark.parametrize("release", ["a4f7bdc"]),
+]
+
+
+@pytest.fixture
+def one_thread() -> None:
+    """On busy cores, OpenMP's threads mostly wait for each other."""
+    pytest.importorskip("torch").set_num_threads(1)
+
+
+def load(loop: Any, name: str) -> Any:
+    """The member that is stored in the folder `name`. It will listen at any free port."""
+    expand(Path(name))
+    path = Path(name, "loop.pt.member")
+    path.write_text(json.dumps(read_json(path) | {"port": 0}))
+    return loop.load(f"{name}/loop.pt")
+
+
+@pytest.mark.parametrize("name", ["medium", "medium-bfloat16", "streamed"])
+def test_a_large_loop_goes_on_from_its_starting_weights(name: str) -> None:
+    """The stored model has moved from its start. A newcomer with the same start needs only the difference."""
+    from tests.released.torch_loop import LargeLoop
+
+    loop, expected = LargeLoop(name), LargeLoop(name)
+    expected.train(1)
+    member, before = load(loop, name), read_json(f"{name}/loop.pt.member")
+    (start,) = Path(name, "run").glob("start-*.weights")
+    os.utime(start, (1e9, 1e9))
+
+    def error_of(each: LargeLoop) -> float:
+        wanted = expected.model.weight.detach().float()
+        return float((each.model.weight.detach() - wanted).norm() / wanted.norm())
+
+    def bytes_for_newcomer(ticket: str, *, has_same_start: bool) -> int:
+        newcomer = LargeLoop(name)
+        if not has_same_start:
+            newcomer.model.weight.detach().neg_()
+        with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as theirs:
+            assert error_of(newcomer) < 0.01  # the start is 0.02 away
+            least = newcomer.model.weight.numel() / 100  # a status from before the download has less
+            wait_until(lambda: theirs.status()[0]["bytes_received"] > least)
+            return int(theirs.status()[0]["bytes_received"])
+
+    with loop.join(member) as swarm:
+        assert error_of(loop) < 1e-6
+        as_difference, whole = (bytes_for_newcomer(swarm.ticket, has_same_start=each) for each in (True, False))
+        loop.train(2)
+        loop.save("again.pt", swarm)
+
+    assert as_difference < 0.75 * whole
+    assert list(Path(name, "run").glob("start-*")) == [start] and start.stat().st_mtime == 1e9
+    same = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {"steps": before["steps"] + 2}
+    assert list(changed_values(same, read_json("again.pt.member"))) == []
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of the public seed
+def test_a_private_loop_counts_the_steps_that_it_made_after_saving() -> None:
+    """Only the run folder knows of them. Making them again would exceed the privacy budget."""
+    pytest.importorskip("opacus")
+    from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop
+
+    loop, left = PrivateLoop(), PRIVATE_STEPS - SAVED_STEPS - UNSAVED_STEPS
+    with loop.join(load(loop, "opacus"), private_steps=PRIVATE_STEPS) as swarm:
+        loop.train(left - 1)
+        assert not swarm.is_over
+        loop.train(3)
+        assert swarm.is_over
+    assert sum(steps for _, _, steps in loop.engine.accountant.history) == left
