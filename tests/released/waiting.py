@@ -9,10 +9,10 @@ from typing import Any
 TIMEOUT_S = 240.0  # enough to compile the kernels on a busy machine
 
 
-def wait_until(condition: Callable[[], Any], every_s: float = 0.05) -> Any:
+def wait_until(condition: Callable[[], Any], every_s: float = 0.05, timeout_s: float = TIMEOUT_S) -> Any:
     """Returns the first true value of `condition()`."""
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"still waiting after {TIMEOUT_S:.0f} s"
+        assert time.monotonic() < deadline, f"still waiting after {timeout_s:.0f} s"
         time.sleep(every_s)
     return value
