@@ -143,7 +143,7 @@ class _Coder(Coder):
         return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // each  # twice: for the name too
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
-        exchange.measure(x, self._ref, np.zeros_like(drift), drift, blocks)
+        exchange.measure(x, self._ref, blocks, np.zeros_like(drift), drift, blocks)
 
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> _Offer:
         payload = self._codec.offer(x.reshape(-1, BLOCK)[blocks], self._rng)

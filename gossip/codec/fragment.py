@@ -40,15 +40,18 @@ class Fragment:
     @property
     def values(self) -> NDArray[np.float32]:
         """Of x: float32[n, BLOCK]."""
-        return self.x_levels.reshape(-1, BLOCK) * (self.x_peaks / np.float32(127))[:, None]
+        return _dequantised(self.x_peaks, self.x_levels)
 
-    def write(self, *vectors: np.ndarray, momentum: np.ndarray | None = None) -> None:
-        """Replace these blocks in vectors like x, and in `momentum` if it is given."""
-        part = slice(self.first * BLOCK, (self.first + self.count) * BLOCK)
-        for vector in vectors:
-            absmax.dequantise(self.x_peaks, self.x_levels, vector[part])
-        if momentum is not None:
-            absmax.dequantise(self.momentum_peaks, self.momentum_levels, momentum[part])
+    @property
+    def momentum(self) -> NDArray[np.float32]:
+        """float32[n, BLOCK]."""
+        return _dequantised(self.momentum_peaks, self.momentum_levels)
+
+
+def _dequantised(peaks: NDArray[np.float32], levels: NDArray[np.int8]) -> NDArray[np.float32]:
+    values = np.empty(levels.size, np.float32)
+    absmax.dequantise(peaks, levels, values)
+    return values.reshape(-1, BLOCK)
 
 
 def fragment_of(x: np.ndarray, momentum: np.ndarray | None, first: int, range_codes: np.ndarray) -> Fragment | None:
@@ -87,6 +90,12 @@ def fragment_span(n_blocks: int, index: int) -> tuple[int, int]:
         raise IndexError(f"fragment {index} of {fragment_count(n_blocks)}")
     size = fragment_blocks(n_blocks)
     return index * size, min(size, n_blocks - index * size)
+
+
+def blocks_in(n_blocks: int, index: int) -> NDArray[np.int32]:
+    """The numbers of the blocks in fragment `index`. Raises IndexError beyond the last."""
+    first, count = fragment_span(n_blocks, index)
+    return np.arange(first, first + count, dtype=np.int32)
 
 
 def encode_fragment(fragment: Fragment) -> Encoded:

@@ -4,7 +4,7 @@
     responder              respond: x += update, [policy], answer
 
 A `Codec` is a description that any number of nodes may share. Its `Coder` has one node's state, and moves that node's
-x. The mixer chooses the blocks, and its policy may drop a part of each update.
+x. The replica chooses the blocks, and its policy may drop a part of each update.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class AnyAnswer(Protocol):
 
 
 class Applied(NamedTuple):
-    """What a coder has added to n blocks of x: levels * by. The mixer zeroes the levels that it takes back."""
+    """What a coder has added to n blocks of x: levels * by. The replica zeroes the levels that it takes back."""
 
     levels: NDArray[Any]  # int8 or float32[n, BLOCK]
     by: Vector  # float32[n]
@@ -131,6 +131,9 @@ class Coder(ABC):
     def finish(self, x: Vector, offered: Any, answer: Any, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         """End an exchange that we began. Returns the lost blocks that were replaced by the peer's."""
         return ()
+
+    def allow(self, blocks: Blocks, distances: Vector) -> None:  # noqa: B027
+        """Rounding may put peers this far from us in these blocks: float32[n], root mean squares. On any thread."""
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:
         """A byte of state per block for a joining node, 0 to RANGE_CODE_MAX."""

@@ -6,7 +6,7 @@ arithmetic, offer.py and answer.py the bytes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,11 +17,11 @@ from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.body import Encoded
 from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
 from gossip.codec.momentum import Momentum
-from gossip.codec.offer import Offer, Offered, decode_offer, encode_offer, offer_blocks_max
+from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, encode_offer, offer_blocks_max
 from gossip.codec.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.ranges import RANGE_FIRST, RANGES, range_codes
+from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import DEFAULT_CODEC
 
 
@@ -41,9 +41,10 @@ LATTICE = Lattice()
 class LatticeCoder(Coder):
     """ranges: float32[blocks], 0 where a block never moved. median: of the other ranges; 0 while it is unknown."""
 
-    def __init__(self, ref: Vector) -> None:
-        self._ref = ref
-        self.ranges, self.median = np.zeros(ref.size // BLOCK, np.float32), 0.0
+    def __init__(self, ref: Vector, blocks: int = 0, rows_of: Callable[[Blocks], Blocks] = np.asarray) -> None:
+        """Where x and ref hold only a part of the model, give its number of `blocks`, and where these are in x."""
+        self._ref, self._rows_of = ref, rows_of
+        self.ranges, self.median = np.zeros(blocks or ref.size // BLOCK, np.float32), 0.0
         self._unreadable = UnreadableBlocks(self.ranges.size)
 
     blocks_max = staticmethod(offer_blocks_max)
@@ -57,10 +58,11 @@ class LatticeCoder(Coder):
         return decode_offer(body, self.ranges.size, closed)
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
-        exchange.measure(x, self._ref, self.ranges, drift, blocks)
+        exchange.measure(x, self._ref, self._rows_of(blocks), self.ranges, drift, blocks)
 
     def on_surveyed(self) -> None:
-        known = self.ranges[self.ranges > 0.0]
+        some = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
+        known = some[some > 0.0]
         middle = known.size // 2
         known.partition(middle)
         self.median, self.needs_survey = float(known[middle]) if known.size else RANGE_FIRST, False
@@ -71,7 +73,7 @@ class LatticeCoder(Coder):
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> Offer:
         codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
         symbols = np.empty(blocks.size * BLOCK, np.uint8)
-        exchange.encode(x, self.ranges, bits, blocks, codes, checks, symbols)
+        exchange.encode(x, self._rows_of(blocks), self.ranges, bits, blocks, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
             codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
         return Offer(blocks, codes, checks, symbols, momentum, bits)
@@ -80,7 +82,7 @@ class LatticeCoder(Coder):
         n, before = offer.blocks.size, self.ranges.take(offer.blocks)
         levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
         sums = exchange.answer(
-            x, self._ref, self.ranges, self.median, offer.bits,
+            x, self._ref, self._rows_of(offer.blocks), self.ranges, self.median, offer.bits,
             offer.blocks, offer.range_codes, offer.checks, offer.symbols, unmoved, levels, codes, failed,
         )  # fmt: skip
         by = displacement(offer.range_codes, offer.bits, 1)
@@ -89,13 +91,13 @@ class LatticeCoder(Coder):
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: Momentum | None, peer: bytes) -> Answer:
         self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
         _, codes = applied.notes
-        copies = self._unreadable.copies(x, offer)
+        copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits)
 
     def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
         before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
         sums = exchange.apply(
-            x, self._ref, self.ranges, self.median or RANGE_FIRST, offered.bits,
+            x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or RANGE_FIRST, offered.bits,
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
         )  # fmt: skip
         by = displacement(offered.range_codes, offered.bits, -1)
@@ -113,13 +115,18 @@ class LatticeCoder(Coder):
             return ()
         blocks, asked, failed, taken = offered.blocks, offered.range_codes == ASKS_FOR_VALUES, answer.failed, []
         if answer.copies is not None and is_trusted:
-            places = self._unreadable.take(x, self._ref, self.ranges, blocks, answer, np.flatnonzero(asked))
+            rows = self._rows_of(blocks)
+            places = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(asked))
+            self.ranges[blocks[places]] = RANGES[answer.range_codes[places]]
             taken, failed = blocks[places].tolist(), failed.copy()
             failed[places] = False
         self._unreadable.on_failed(blocks[failed & ~asked], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
         self._unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
         return tuple(taken)
+
+    def allow(self, blocks: Blocks, distances: Vector) -> None:
+        self.ranges[blocks] = np.fmax(self.ranges[blocks], np.minimum(DRIFT_MULTIPLE * distances, RANGE_MAX))
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:
         codes = super().range_codes(blocks)

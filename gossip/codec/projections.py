@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.codec.body import malformed
+from gossip.codec.body import Encoded, PartSize, malformed
 from gossip.codec.interface import Vector
 from gossip.kernels import low_rank as kernels
 from gossip.kernels.blocks import MAGNITUDE_MAX
@@ -108,6 +108,14 @@ def decode_floats(data: bytes) -> Vector:
 def attach(projections: bytes, body: bytes) -> bytes:
     """A codec's body with these projections, which may be empty."""
     return b"".join((MARK, len(projections).to_bytes(4, "little"), projections, body)) if projections else body
+
+
+def attach_to(projections: bytes, encoded: Encoded) -> Encoded:
+    """The same for a body with the sizes of its parts."""
+    if not projections:
+        return encoded
+    part = PartSize("projections", len(projections), len(projections))
+    return Encoded(attach(projections, encoded.body), (*encoded.parts, part))
 
 
 def detach(body: bytes) -> tuple[bytes, bytes]:

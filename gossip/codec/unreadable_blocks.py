@@ -21,7 +21,6 @@ from gossip.codec.fragment import quantised
 from gossip.codec.offer import LOST_MAX, Offer
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
-from gossip.kernels.ranges import RANGES
 
 LOST_AFTER = 3
 ASKS_FOR_VALUES = 0  # in the place of a range code, in an offer
@@ -64,40 +63,41 @@ class UnreadableBlocks:
             return np.zeros(0, np.int64)
         return self._is_lost(slice(None)).nonzero()[0][:LOST_MAX]
 
-    def copies(self, x: NDArray[np.float32], offer: Offer) -> Copies | None:
+    def copies(self, x: NDArray[np.float32], rows: NDArray[np.int32], offer: Offer) -> Copies | None:
         """Our values of the blocks that a peer's offer asks for; None if it asks for none.
 
         A peak of 0 means that we have nothing to give: the block is lost here too, or not finite.
+        rows: where x has the offer's blocks.
         """
         if ASKS_FOR_VALUES not in offer.range_codes.tobytes():
             return None
-        blocks = offer.blocks[offer.range_codes == ASKS_FOR_VALUES]
-        peaks, levels = quantised(x.reshape(-1, BLOCK)[blocks].ravel())
-        is_fit = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(blocks)
+        asked = offer.range_codes == ASKS_FOR_VALUES
+        peaks, levels = quantised(x.reshape(-1, BLOCK)[rows[asked]].ravel())
+        is_fit = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(offer.blocks[asked])
         return Copies(np.where(is_fit, peaks, np.float32(0)), levels * np.repeat(is_fit, BLOCK))
 
     def take(
         self,
         x: NDArray[np.float32],
         ref: NDArray[np.float32],
-        ranges: NDArray[np.float32],
+        rows: NDArray[np.int32],
         blocks: NDArray[np.int32],
         answer: Answer,
         asked: NDArray[np.int64],
     ) -> NDArray[np.int64]:
-        """Replace lost blocks by the values and ranges in the peer's answer, in place.
+        """Replace lost blocks by the values in the peer's answer, in place.
 
         A block stays as it is if it is no longer lost, or if the peer gave nothing or too large values.
-        blocks: those we offered. asked: indices in `blocks` of those we asked for. Returns the indices of those taken.
+        blocks: those we offered. rows: where x has them. asked: indices in `blocks` of those we asked for. Returns the
+        indices of those taken.
         """
         copies = answer.copies
         assert copies is not None
-        own_peaks, _ = quantised(x.reshape(-1, BLOCK)[blocks[asked]].ravel())
+        own_peaks, _ = quantised(x.reshape(-1, BLOCK)[rows[asked]].ravel())
         is_taken = (copies.peaks > 0) & (copies.peaks <= GROWTH_MAX * own_peaks) & self._is_lost(blocks[asked])
         places = asked[is_taken]
         values = np.empty(copies.levels.size, np.float32)
         absmax.dequantise(copies.peaks, copies.levels, values)
         for vector in (x, ref):
-            vector.reshape(-1, BLOCK)[blocks[places]] = values.reshape(-1, BLOCK)[is_taken]
-        ranges[blocks[places]] = RANGES[answer.range_codes[places]]
+            vector.reshape(-1, BLOCK)[rows[places]] = values.reshape(-1, BLOCK)[is_taken]
         return places

@@ -10,6 +10,8 @@ lattice integer are sent. The lattice's *step* is s = R / 2^(bits - 1); a *turn*
 cannot tell apart. Displacements are whole multiples, *levels*, of s / 2: as precise as the values that are sent. In
 multiples of s two thirds of the parameters would not move at all, and nodes would stay twice as far apart. The finer
 answers cost a tenth more bytes.
+
+x and ref may hold only some blocks of the model. `blocks` are numbers in the model, and `rows` say where x has them.
 """
 
 from __future__ import annotations
@@ -60,16 +62,17 @@ _WHOLE = 1.5 * 2.0**52
 
 
 @kernel
-def measure(x, ref, ranges, drift, blocks):
+def measure(x, ref, rows, ranges, drift, blocks):
     """Write |x - ref|^2 of each block to drift, -1 for an unreadable one, and raise each range to its floor.
 
-    x, ref: float32[all blocks * BLOCK]. ranges: float32[all blocks], changed in place; a block that never moved keeps
-    0. drift: float32[all blocks], overwritten. blocks: which ones, int32[n].
+    x, ref: float32[dim]. ranges: float32[all blocks], changed in place; a block that never moved keeps 0. drift:
+    float32[all blocks], overwritten. blocks, rows: which ones, int32[n].
     """
     x, ref, words = in_blocks(x), in_blocks(ref), in_blocks(x).view(np.int32)
-    for block in blocks:
-        if is_readable(words, block):
-            drift[block] = squared_distance(x, ref, block)
+    for n in range(blocks.size):
+        block, row = blocks[n], rows[n]
+        if is_readable(words, row):
+            drift[block] = squared_distance(x, ref, row)
             if drift[block] > 0.0:
                 ranges[block] = range_in_use(ranges[block], range_floor(drift[block]))
         else:
@@ -98,10 +101,10 @@ def check_of(turns):
 
 
 @kernel(fastmath={"contract"})
-def encode(x, ranges, bits, blocks, codes, checks, symbols):
+def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
     """Encode the chosen blocks for an offer as lattice integers k = floor(x / s + 1/2), of which `bits` bits are sent.
 
-    x: float32[dim]. ranges: float32[all blocks]; 0 means RANGE_FIRST. blocks: int32[n], readable.
+    x: float32[dim]. ranges: float32[all blocks]; 0 means RANGE_FIRST. blocks, rows: int32[n], readable.
     Overwritten: codes uint8[n], the ranges as bytes, which define s; checks uint16[n], the high half of
     sum(weight * (k >> bits)) mod 2^32; symbols uint8[n * BLOCK], k mod 2^bits.
     Float64 holds every k exactly. 64-bit integers are avoided, since few CPUs can convert vectors of float64 to them.
@@ -111,11 +114,11 @@ def encode(x, ranges, bits, blocks, codes, checks, symbols):
     modulus = 2.0**bits
     per_turn = 1.0 / modulus
     for n in range(blocks.size):
-        block = blocks[n]
+        block, row = blocks[n], rows[n]
         codes[n] = range_code(range_in_use(ranges[block], 0.0))
         per_step = 0.5 * modulus / RANGES[codes[n]]
         for c in range(BLOCK):
-            k = np.floor(in_steps(x[block, c], per_step) + 0.5)
+            k = np.floor(in_steps(x[row, c], per_step) + 0.5)
             turn = np.floor(k * per_turn)
             symbols[n, c] = np.int32(k - modulus * turn)
             turns[c] = low_bits(turn)
@@ -123,14 +126,14 @@ def encode(x, ranges, bits, blocks, codes, checks, symbols):
 
 
 @kernel(fastmath={"contract"})
-def read(y, block, symbols, n, per_step, modulus, turns, gaps):
+def read(y, row, symbols, n, per_step, modulus, turns, gaps):
     """Read block n of an offer relative to y, see `answer`. Overwritten: turns int32[BLOCK], gaps float64[BLOCK].
 
     gaps: s k' - y, in steps. turns: k' >> bits. Products may be fused into sums as in `encode`.
     """
     per_turn = 1.0 / modulus
     for c in range(BLOCK):
-        place = in_steps(y[block, c], per_step)
+        place = in_steps(y[row, c], per_step)
         q = float(symbols[n, c])
         turn = np.floor((place - q) * per_turn + 0.5)
         gaps[c] = q + modulus * turn - place
@@ -162,7 +165,7 @@ def large_share(levels, n, modulus):
 
 
 @kernel
-def answer(y, ref, ranges, median, bits, blocks, codes, checks, symbols, still, levels, answer_codes, failed):
+def answer(y, ref, rows, ranges, median, bits, blocks, codes, checks, symbols, still, levels, answer_codes, failed):
     """Read the offered blocks relative to our own y, move y half way, in place, and return by how much.
 
     Of all integers that are q mod M = 2^bits the one nearest to y / s is taken: k' = q + M round((y / s - q) / M). It
@@ -175,7 +178,7 @@ def answer(y, ref, ranges, median, bits, blocks, codes, checks, symbols, still, 
     and a quarter of the block's rms. Blocks in `still` are not moved either, but their ranges are adapted.
 
     y, ref: float32[dim]; ranges: float32[all blocks]: changed on these blocks. median: our median range.
-    blocks: int32[n]; codes: uint8[n]; checks: uint16[n]; symbols: uint8[n * BLOCK]: the offer. still: bool[n].
+    blocks, rows: int32[n]; codes: uint8[n]; checks: uint16[n]; symbols: uint8[n * BLOCK]: the offer. still: bool[n].
     Overwritten: levels int8[n * BLOCK], 0 on failed blocks; answer_codes uint8[n], our new ranges; failed bool[n].
     Returns (failed blocks, refused among them, sum of (s k' - y)^2, of y^2, of displacement^2, over mixed blocks).
     """
@@ -183,19 +186,19 @@ def answer(y, ref, ranges, median, bits, blocks, codes, checks, symbols, still, 
     failures, refusals, gap_squares, squares, moved_squares = 0, 0, 0.0, 0.0, 0.0
     words, turns, gaps, modulus = y.view(np.int32), np.empty(BLOCK, np.int32), np.empty(BLOCK), 2.0**bits
     for n in range(blocks.size):
-        block = blocks[n]
+        block, row = blocks[n], rows[n]
         message = RANGES[codes[n]]
         step = 2.0 * message / modulus
-        squared_size = squared_norm(y, block)
-        readable = squared_size < MAGNITUDE_MAX or is_readable(words, block)  # a small sum rules out a large number
-        floor = range_floor(squared_distance(y, ref, block)) if readable else 0.0
+        squared_size = squared_norm(y, row)
+        readable = squared_size < MAGNITUDE_MAX or is_readable(words, row)  # a small sum rules out a large number
+        floor = range_floor(squared_distance(y, ref, row)) if readable else 0.0
         size = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, squared_size)
         # The first comparison below is enough for most blocks, and saves them a logarithm.
         widest = max(size, median, STRAY_SHARE * math.sqrt(squared_size / BLOCK))
         refused = message > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
         if readable and not refused:
-            read(y, block, symbols, n, 1.0 / step, modulus, turns, gaps)
+            read(y, row, symbols, n, 1.0 / step, modulus, turns, gaps)
         failed[n] = not readable or refused or codes[n] == 0 or check_of(turns) != checks[n]
         if failed[n]:
             levels[n] = 0
@@ -208,7 +211,7 @@ def answer(y, ref, ranges, median, bits, blocks, codes, checks, symbols, still, 
             size = next_range(size, message, large_share(levels, n, modulus), floor, ceiling)
             if still[n]:
                 levels[n] = 0
-            moved_squares += move(y, ref, block, levels, n, 0.5 * step)
+            moved_squares += move(y, ref, row, levels, n, 0.5 * step)
             squares += squared_size
         if readable:
             ranges[block] = size
@@ -217,24 +220,24 @@ def answer(y, ref, ranges, median, bits, blocks, codes, checks, symbols, still, 
 
 
 @kernel
-def move(x, ref, block, levels, n, by):
+def move(x, ref, row, levels, n, by):
     """x += levels[n] * by on one block, in place, and ref = x. Returns the sum of the squares of what was added."""
     squares, by_32 = np.int32(0), np.float32(by)
     for c in range(BLOCK):
         level = levels[n, c]
-        moved = np.float32(x[block, c] + np.float32(level) * by_32)
-        x[block, c] = moved
-        ref[block, c] = moved
+        moved = np.float32(x[row, c] + np.float32(level) * by_32)
+        x[row, c] = moved
+        ref[row, c] = moved
         squares = np.int32(squares + np.int32(level) * np.int32(level))
     return by * by * squares
 
 
 @kernel
-def apply(x, ref, ranges, median, bits, blocks, codes, levels, answer_codes, failed):
+def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_codes, failed):
     """x -= levels * s / 2, in place, on the blocks that the peer could read; the peer added the very same numbers.
 
     x, ref: float32[dim]; ranges: float32[all blocks]: changed on these blocks. median: our median range.
-    bits; blocks: int32[n]; codes: uint8[n]: our own offer, which defines the steps, however long ago it was.
+    bits; blocks, rows: int32[n]; codes: uint8[n]: our own offer, which defines the steps, however long ago it was.
     levels: int8[n * BLOCK]; answer_codes: uint8[n], the peer's ranges; failed: bool[n].
 
     A failed block was refused if our range is more than 8 times the peer's. Then we have moved much further since the
@@ -247,13 +250,13 @@ def apply(x, ref, ranges, median, bits, blocks, codes, levels, answer_codes, fai
     x, ref, levels, modulus = in_blocks(x), in_blocks(ref), in_blocks(levels), 2.0**bits
     words, failures, refusals, squares, moved_squares = x.view(np.int32), 0, 0, 0.0, 0.0
     for n in range(blocks.size):
-        block = blocks[n]
-        squared_size = squared_norm(x, block)
-        if not (squared_size < MAGNITUDE_MAX or is_readable(words, block)):
+        block, row = blocks[n], rows[n]
+        squared_size = squared_norm(x, row)
+        if not (squared_size < MAGNITUDE_MAX or is_readable(words, row)):
             failures += 1
             continue
         message = RANGES[codes[n]]
-        floor = range_floor(squared_distance(x, ref, block))
+        floor = range_floor(squared_distance(x, ref, row))
         size = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, squared_size)
         if failed[n]:
@@ -262,12 +265,12 @@ def apply(x, ref, ranges, median, bits, blocks, codes, levels, answer_codes, fai
                 refusals += 1
                 size = bounded_range(RANGES[answer_codes[n] + REFUSE_CODES])
                 for c in range(BLOCK):
-                    ref[block, c] = x[block, c]
+                    ref[row, c] = x[row, c]
             else:
                 size = range_after_failure(size, message, ceiling)
         else:
             squares += squared_size
-            moved_squares += move(x, ref, block, levels, n, -message / modulus)
+            moved_squares += move(x, ref, row, levels, n, -message / modulus)
             size = next_range(size, RANGES[answer_codes[n]], large_share(levels, n, modulus), floor, ceiling)
         ranges[block] = size
     return failures, refusals, 4.0 * moved_squares, squares, moved_squares

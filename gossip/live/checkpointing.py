@@ -105,7 +105,7 @@ class Checkpointing:
             self._observe("checkpoint_skipped", {"why": why_not})
             return
         try:
-            if self._trainer.replica.is_finite():
+            if self._trainer.store.is_finite():
                 size = self.save(self._trainer.state_in_place(), notes)
                 self._observe("checkpoint_saved", {"step": self._trainer.steps, "bytes": size})
         except OSError as error:

@@ -30,7 +30,7 @@ from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
 from gossip.thanks.record import PURPOSE, Keeper, Signer
-from gossip.training.effect_stages import Stages
+from gossip.training.effect_stages import EffectStages
 from gossip.training.interface import NodeTrainer
 
 
@@ -41,15 +41,16 @@ class MainLoop:
         self,
         live: LiveNode,
         trainer: NodeTrainer,
-        stages: Stages,
+        stages: EffectStages,
         observe: Observer,
         *,
         data: Callable[[Callable[[ev.Input], None]], ChunkWorkers | None] = lambda deliver: None,
+        post_to_loop: Callable[[Callable[[], None]], None] | None = None,
         **own: Any,
     ) -> None:
         """data: makes the port for the data set's chunks, where they arrive while we train.
 
-        own: fields of NodeSettings that only the caller knows.
+        post_to_loop: has the thread of a user's loop do a job. own: fields of NodeSettings that only the caller knows.
         """
         entry, transport = live.entry, live.transport
         self._live, self._transport, self._trainer = live, transport, trainer
@@ -58,14 +59,15 @@ class MainLoop:
         experiment, replica = entry.experiment, trainer.replica
         is_loop = bool(experiment.model.torch)
         step_s_min = 0.0 if is_loop else experiment.train.step_s_min
+        every_steps = experiment.exchange.every_steps_first
         self.workers = LiveWorkers(
-            trainer, stages, experiment.exchange.every_steps_first, self._inbox.put, transport.wake, step_s_min
+            trainer, stages, every_steps, self._inbox.put, transport.wake, step_s_min, post_to_loop
         )
         settings = run_settings(experiment, replica.fragments).for_codec(replica.rule.codec.bits)
-        if not replica.shares_momentum:
+        if not replica.store.shares_momentum:
             settings = replace(settings, momentum=0.0)
         if is_loop:  # the experiment does not know its members' optimizers
-            settings = replace(settings, has_second_moments=replica.has_second_moments)
+            settings = replace(settings, has_second_moments=replica.store.has_second_moments)
         person = read_person()
         node = settings.of_node(
             key=transport.key,
@@ -74,7 +76,7 @@ class MainLoop:
             seeds=tuple((key, address) for address, key in entry.seeds),
             incarnation=entry.incarnation,
             has_own_optimizer=is_loop,
-            parameters=replica.exchanged,
+            parameters=replica.store.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
             keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.perf_counter()),
             **own,
@@ -142,7 +144,7 @@ class MainLoop:
             accuracy=accuracy,
             looked_at=looked_at,
             longest_gap_s=self._trainer.longest_gap_s,
-            failed_share=self._trainer.replica.failed_share,
+            failed_share=self._trainer.replica.counts.failed_share,
         )
 
     def _on_answer(self, event: ev.Input) -> None:

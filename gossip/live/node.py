@@ -284,8 +284,6 @@ class _TrainingNode:
         engine, trainer = self.loop.engine, self.trainer
         has_state = engine.node.life.has_state
         has_learnt = trainer.steps > 0 or engine.node.life.holds_the_swarms
-        if self.has_stopped_stepping:
-            trainer.replica.end_loading(is_whole=has_state)
         if has_learnt and not self.loop.workers.has_diverged:
             self.checkpointing.save_last(engine.notes(), self._why_not_saved())
         # If a step is still running x is between two steps: good enough to save, but not to evaluate. The accuracy is
@@ -299,7 +297,7 @@ class _TrainingNode:
         if (recipe := self.live.entry.experiment.recipe).is_own:
             own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
-        is_good = has_learnt and trainer.replica.is_finite() and (self.has_stopped_stepping or has_state)
+        is_good = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
         from_sums = self._head_from_sums() if is_good and last else None
         x = trainer.x if from_sums is None else from_sums
         if isinstance(self.data, PrivateData):

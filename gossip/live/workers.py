@@ -2,7 +2,8 @@
 
 The trainer's thread owns the parameters. Between two steps it does the jobs in its mailbox, and it waits there only
 while training is stopped or `train.steps_per_s` delays the next step. Jobs of an exchange need not wait for the end of
-a long step. Kernels release the GIL, so the codec thread and the network run beside them.
+a long step. Kernels release the GIL, so the codec thread and the network run beside them. Stages that
+touch a user's tensors go to a fourth thread, the user's own.
 
 An exchange of a small model costs little arithmetic. Most of its time goes into waking threads whose code has left the
 CPU's caches during the last step. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main
@@ -24,8 +25,8 @@ from gossip.kernels.denormals import flush_denormals
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
-from gossip.training.effect_stages import Stage, Stages, Where, ends_here
-from gossip.training.interface import NodeTrainer
+from gossip.training.effect_stages import EffectStages, Stage, ends_here
+from gossip.training.interface import NodeTrainer, Where
 
 SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
 SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
@@ -34,6 +35,7 @@ SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
+_OWN = Where.TRAINER, Where.CODEC, Where.SAVER
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
@@ -43,16 +45,18 @@ class LiveWorkers:
     def __init__(
         self,
         trainer: NodeTrainer,
-        work: Stages,
+        work: EffectStages,
         every_steps: int,
         deliver: Callable[[ev.Input], None],
         wake: Callable[[], None] = lambda: None,
         step_s_min: float = 0.0,
+        post_to_loop: Callable[[_Job], None] | None = None,
     ) -> None:
         """every_steps: between two exchanges, until the core has measured how long steps take.
 
         deliver: queues an answer. wake: has the queue read; it follows each answer, or several in quick succession.
         step_s_min: the shortest time from one step to the next.
+        post_to_loop: has the thread of a user's loop do a job, with the trainer's lock.
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
         self.is_still_saving = False  # after `close`: the disk took too long
@@ -61,15 +65,15 @@ class LiveWorkers:
         self._work = work
         self._deliver, self._wake = deliver, wake
         self._is_wake_due = False  # only the trainer's thread uses this
-        self._is_small = trainer.replica.exchanged <= SMALL_MODEL_MAX
-        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in Where}
+        self._is_small = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is Where.TRAINER
+        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in _OWN}
+        self._post_to_loop = post_to_loop
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
         trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
         self._is_stepping = False
         self._step_s_min, self._step_at = step_s_min, 0.0
         self._threads = [
-            threading.Thread(target=self._run, args=(where,), name=where.value, daemon=True)
-            for where in (Where.TRAINER, Where.CODEC, Where.SAVER)
+            threading.Thread(target=self._run, args=(where,), name=where.value, daemon=True) for where in _OWN
         ]
         for thread in self._threads:
             thread.start()
@@ -117,8 +121,17 @@ class LiveWorkers:
                 while (job := self._mailboxes[where].get()) is not None:
                     job()
         except BaseException as error:  # the main loop raises it: on this thread nobody would see it
-            self.failure = error
-            self._answer(ev.Tick())
+            self._fail(error)
+
+    def _run_in_loop(self, job: _Job) -> None:
+        try:
+            job()
+        except Exception as error:  # the node ends as after a failure on any other thread; Ctrl-C stays the user's
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        self.failure = error
+        self._answer(ev.Tick())
 
     # -- Chains --------------------------------------------------------------------------------------
 
@@ -143,14 +156,18 @@ class LiveWorkers:
                 return stage.work(value)
             finally:
                 spent_s, exchanges = thread_time() - began, self._trainer.exchange_cpu
-                if stage.where is Where.TRAINER:
-                    exchanges.trainer_s += spent_s
-                else:
+                if stage.where is Where.CODEC:
                     exchanges.codec_s += spent_s
+                else:
+                    exchanges.trainer_s += spent_s
 
         return Stage(stage.where, work)
 
     def _post(self, where: Where, job: _Job) -> None:
+        if where is Where.LOOP:
+            assert self._post_to_loop is not None, "only a user's loop has such stages"
+            self._post_to_loop(partial(self._run_in_loop, job))
+            return
         self._mailboxes[where].put(job)
         if where is Where.TRAINER:
             self._trainer.wake()

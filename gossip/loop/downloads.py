@@ -1,23 +1,21 @@
-"""Downloads other members' models for the user's thread, in fragments, as a newcomer does.
+"""Downloads the whole models of several members, in fragments, for a mean.
 
-A member is asked over the node's own link with it, or else dialed. One that cannot be reached is left out.
+A member is asked over the node's own link with it, or else dialed. One that cannot be reached is left out. A newcomer's
+download is another job (protocol/newcomers/joining.py): it needs each fragment only once, from whoever has it.
 """
 
 from __future__ import annotations
 
 import math
-import queue
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from gossip.errors import PeerError
-from gossip.live.fetcher import Fetcher, Reply
-from gossip.loop.member_links import MemberLinks
-from gossip.loop.trainer import Take
-from gossip.net.transport import ZmqTransport
-from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
+from gossip.live.fetcher import Reply
+from gossip.protocol.interface.messages import FragmentRequest
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
 from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
 
@@ -27,19 +25,35 @@ QUEUE_S = 0.25  # a reply that takes longer ends the growth of the window: probe
 NOTICE_EVERY_S = 10.0
 
 Endpoint = tuple[str, bytes]  # HOST:PORT, several with commas, or ""; public key
+Take = Callable[[bytes, int, bytes], None]  # gets a member's key, a fragment's index and its body; may raise PeerError
+
+
+class Routes(Protocol):
+    """The links over which a download reaches members."""
+
+    def request(self, peer: bytes, request: FragmentRequest) -> None:
+        """Its outcome is a Reply, or LinkDown where there is no link."""
+
+    def dial(self, peer: bytes, addresses: str) -> None:
+        """Its outcome is LinkUp or LinkRefused."""
+
+    def poll(self) -> Iterable[Reply | WireEvent]:
+        """The outcomes since the last call. It may wait BUSY_S for the first one."""
 
 
 class Progress:
     """Tells the user about a long wait, and when to give it up."""
 
-    def __init__(self, notify: Callable[[str], object], stalled_s: float) -> None:
-        self._notify, self._stalled_s = notify, stalled_s
+    def __init__(
+        self, notify: Callable[[str], object], stalled_s: float, clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        self._notify, self._stalled_s, self._clock = notify, stalled_s, clock
         self._state: object = None
-        self._changed_at = self._told_at = time.perf_counter()
+        self._changed_at = self._told_at = clock()
 
     def goes_on(self, state: object, notice: str) -> bool:
         """False once `state` has stayed the same for `stalled_s`."""
-        now = time.perf_counter()
+        now = self._clock()
         if state != self._state:
             self._state, self._changed_at = state, now
         if now > self._told_at + NOTICE_EVERY_S:
@@ -62,53 +76,36 @@ class _Source:
 
 
 class Download:
-    """Asks each member for the same fragments."""
+    """Asks each member for the same fragments. requests: by index, from 0. clock: monotonic seconds."""
 
     def __init__(
-        self,
-        transport: ZmqTransport,
-        spec_hash: bytes,
-        links: MemberLinks,
-        requests: Sequence[FragmentRequest],
-        take: Take,
+        self, routes: Routes, requests: Sequence[FragmentRequest], take: Take, clock: Callable[[], float]
     ) -> None:
-        """transport: dials, once each, the members that `links` does not reach. requests: by index, from 0."""
-        self._links, self._transport, self._requests, self._take = links, transport, requests, take
-        self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()  # from the node's thread
-        self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._on_event)
+        self._routes, self._requests, self._take, self._clock = routes, requests, take, clock
         self._window_max = DIFFERENCES_MAX if requests[0].start else FOR_ONE_MAX
         self._sources: dict[bytes, _Source] = {}
 
-    def run(self, peers: Sequence[Endpoint], goes_on: Callable[[], bool]) -> None:
-        """Until each member has sent all fragments or is lost, or `goes_on` returns False."""
+    def run(self, peers: Sequence[Endpoint], goes_on: Callable[[], bool]) -> Iterator[None]:
+        """Until each member has sent all fragments or is lost, or `goes_on` returns False.
+
+        Yields whenever it has nothing to do until more has arrived.
+        """
         for number, (addresses, key) in enumerate(peers):
             self._sources[key] = source = _Source(addresses, deque(range(len(self._requests))))
             source.missing.rotate(number * len(self._requests) // len(peers))  # if time is short, each part has some
-        try:
-            while self._sources and goes_on():
-                for key, source in self._sources.items():
-                    self._ask(key, source)
-                for reply in self._fetcher.poll(BUSY_S):
-                    self._on_event(reply)
-                while not self._events.empty():
-                    self._on_event(self._events.get())
-        finally:
-            self._sources.clear()
+        while self._sources and goes_on():
+            for key, source in self._sources.items():
+                self._ask(key, source)
+            yield
+            for event in self._routes.poll():
+                self._on_event(event)
 
     def _ask(self, peer: bytes, source: _Source) -> None:
-        if (now := time.perf_counter()) > min(source.asked.values(), default=now) + SILENT_S:
+        if (now := self._clock()) > min(source.asked.values(), default=now) + SILENT_S:
             source.ask_again()
         while source.missing and len(source.asked) < source.window and now >= source.ask_at:
             source.asked[index := source.missing.popleft()] = now
-            if self._transport.is_up(peer):
-                self._fetcher.send(peer, self._requests[index])
-            else:
-                self._links.request(peer, self._requests[index], self._deliver)
-
-    def _deliver(self, outcome: Reply | LinkDown) -> None:
-        if self._sources:
-            self._events.put(outcome)
-            self._transport.wake()
+            self._routes.request(peer, self._requests[index])
 
     def _on_event(self, event: Reply | WireEvent) -> None:
         if not isinstance(event, Reply | LinkUp | LinkDown | LinkRefused) or event.peer not in self._sources:
@@ -120,7 +117,7 @@ class Download:
             self._on_reply(event, source)
         elif source.addresses:
             source.ask_again()
-            self._fetcher.dial(event.peer, source.addresses)
+            self._routes.dial(event.peer, source.addresses)
             source.addresses, source.ask_at = "", math.inf
         elif isinstance(event, LinkRefused) or source.ask_at < math.inf:  # else news of the link that was lost before
             del self._sources[event.peer]
@@ -128,7 +125,7 @@ class Download:
     def _on_reply(self, reply: Reply, source: _Source) -> None:
         if (asked_at := source.asked.pop(reply.number, None)) is None:
             return
-        now = time.perf_counter()
+        now = self._clock()
         is_quick = reply.refusal is None and now < asked_at + QUEUE_S
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
         if reply.refusal is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import secrets
+import threading
 import time
 import warnings
 from collections.abc import Iterator
@@ -18,15 +19,15 @@ import msgspec
 
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.downloads import Progress
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.means import ASKED_MAX as MODELS_ASKED_MAX
+from gossip.loop.means import wait_for
 from gossip.loop.node import ANSWER_S, BackgroundNode, LoopOptions, OtherModelError
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
-from gossip.loop.trainer import ASKED_MAX as MODELS_ASKED_MAX
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
-from gossip.mixing import mixer
 from gossip.mixing.config import PolicyConfig
+from gossip.mixing.warmup import warm_up
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
@@ -75,7 +76,7 @@ class LoopMember:
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
             )
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
-        mixer.warm_up()
+        warm_up()
         self._experiment, lock = loop_experiment(model, steps, name, scaling, **machine), None
         if options.past is None:
             found = member_before(options, self._experiment, lambda names: model.remade(names, 0) is not None)
@@ -86,7 +87,7 @@ class LoopMember:
                 options = replace(options, past=past)
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0
-        self._process = os.getpid()
+        self._process, self._thread = os.getpid(), threading.get_ident()
         self._asked, self._is_alone = 0, False
         self._join(model, options, lock)
         try:
@@ -102,16 +103,14 @@ class LoopMember:
     def _frozen_difference(self) -> str:
         """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
         found, deadline = [""], time.perf_counter() + ANSWER_S
-        self._node.download(
+        download = self._node.download(
             list(self._node.statuses())[:1],
             [FragmentRequest(0, purpose=Purpose.FROZEN)],
             lambda member, index, body: found.append(self._model.frozen.difference(body)),
             lambda: time.perf_counter() < deadline,
         )
+        wait_for(download)
         return found[-1]
-
-    def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
-        return ExternalTrainer(model, seed, steps, policy)
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
@@ -132,8 +131,10 @@ class LoopMember:
         self._start(model, options, lock)
         try:
             while True:
-                is_ready = self._sync.may_step.wait(0.1) or self._node.has_ended.is_set()
-                is_ready |= self._node.is_over and self._node.ends_by_download  # such a node waits for `finish`
+                self._sync.do_jobs(0.1)
+                is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
+                if self._node.is_over and self._node.ends_by_download:  # such a node waits for `finish`
+                    is_ready |= not self._trainer.transfer.is_loading
                 self._raise_failure()
                 if is_ready:
                     self._node.refresh()  # a schedule asks for the progress before the first step
@@ -152,7 +153,7 @@ class LoopMember:
         described = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model, self._options = model, options
         steps = options.past.steps if options.past else 0
-        self._trainer = self._new_trainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
+        self._trainer = LoopTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
         self._trainer.policy.restore(options.past.policy if options.past else {})
         self._node = BackgroundNode(
@@ -163,6 +164,7 @@ class LoopMember:
     def _stop_for(self, unfrozen: int) -> UserModel:
         """End the node. Returns the model with these parameters too, for the next one."""
         self._node.stop_to_restart()
+        self._trainer.close()
         model = self._model.remade(self._model.names, unfrozen)
         assert model is not None
         return model
@@ -223,6 +225,7 @@ class LoopMember:
     @property
     def members(self) -> int:
         """How many train now, this one included; 1 while it is cut off from the others."""
+        self._serve_downloads()
         return 1 if self._node.cut_off_from else len(self._node.members)
 
     @property
@@ -253,11 +256,13 @@ class LoopMember:
         Raises GossipError where the node failed, and where the loop asks and asks but never makes a step.
         """
         self._raise_failure()
+        self._serve_downloads()
         self._asked += 1
         if self._asked > ASKED_MAX:
             raise GossipError(
                 f"the loop has asked {ASKED_MAX:,} times whether the run is over, and has made no step: is this "
-                "member's part of the data smaller than a batch?"
+                "member's part of the data smaller than a batch? If its steps replay a CUDA graph, call swarm.step() "
+                "after each"
             )
         return self._node.is_over or self._node.has_ended.is_set()
 
@@ -270,12 +275,17 @@ class LoopMember:
             raise GossipError(
                 "this process is a fork of the one that joined the swarm; join in the process that trains"
             )
-        self._asked = 0
-        if self._node.is_over:
-            self._sync.sync_if_awaited()
-        else:
+        self._asked, self._thread = 0, threading.get_ident()
+        if not self._node.is_over:
             self._sync.on_step()
             self._after_step()
+        elif not self._node.has_ended.is_set():
+            self._sync.after_last_step()
+
+    def _serve_downloads(self) -> None:
+        """A loop that waits for others makes no steps, and newcomers may need its thread to read the model."""
+        if (os.getpid(), threading.get_ident()) == (self._process, self._thread) and not self._node.has_ended.is_set():
+            self._sync.whole.refresh_shared()
 
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
@@ -369,10 +379,11 @@ class LoopMember:
         is_over = self._node.is_over
         try:
             if kind is None and is_over and self._node.failure is None:
-                self._trainer.finish(self._node)
+                wait_for(self._trainer.finish(self._node))
         finally:
             self._node.stop("the loop has ended")
             self._sync.may_step.clear()
+            self._trainer.close()
         if kind is None:
             self._raise_failure()
             if not is_over:
@@ -405,7 +416,8 @@ class LoopMember:
         self._raise_failure()
         if self._sync.has_long_steps:  # let the swarm count this one before the loop asks whether to make another
             self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
-        if not self._trainer.is_finite:
+            self._sync.do_jobs()  # the offer that this count has begun need not wait for another step
+        if not self._sync.is_finite:
             self._node.fail(self._trainer.steps, self._trainer.loss)
             raise GossipError(
                 f"the model holds invalid numbers after {self._trainer.steps:,} steps, so it has left the swarm; "

@@ -6,9 +6,10 @@ A member behind a router cannot be dialed, so a link that is up already may be t
 from __future__ import annotations
 
 import queue
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from gossip.live.fetcher import Fetcher, Reply
+from gossip.loop.downloads import BUSY_S
 from gossip.net import wire
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
@@ -53,3 +54,36 @@ class MemberLinks:
             awaited.pop(reply.number)(reply)
             return True
         return False
+
+
+class LiveRoutes:
+    """The `Routes` of one download, for the user's thread: the node's links, and its own to members that have none."""
+
+    def __init__(self, links: MemberLinks, transport: ZmqTransport, spec_hash: bytes) -> None:
+        """transport: with a key of its own, so that the node's links stay as they are. `close` closes it."""
+        self._links, self._transport, self._is_closed = links, transport, False
+        self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()  # also from the node's thread
+        self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._events.put)
+
+    def dial(self, peer: bytes, addresses: str) -> None:
+        self._fetcher.dial(peer, addresses)
+
+    def request(self, peer: bytes, request: FragmentRequest) -> None:
+        if self._transport.is_up(peer):
+            self._fetcher.send(peer, request)
+        else:
+            self._links.request(peer, request, self._deliver)
+
+    def poll(self) -> Iterator[Reply | WireEvent]:
+        yield from self._fetcher.poll(BUSY_S)
+        while not self._events.empty():
+            yield self._events.get()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._transport.close()
+
+    def _deliver(self, outcome: Reply | LinkDown) -> None:
+        if not self._is_closed:
+            self._events.put(outcome)
+            self._transport.wake()

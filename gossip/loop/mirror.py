@@ -6,13 +6,14 @@ during the loop's next steps. Peers move by the same displacement, so a piece th
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+
+from gossip.mixing.store import is_finite
 
 Vector = NDArray[np.float32]
 IN_FLIGHT_MAX = 8  # pieces that a GPU copies at once: each takes 2 MB of pinned memory
@@ -29,6 +30,15 @@ class FlatTensors(Protocol):
 
     def check(self) -> None:
         """Called at the start of each sync. Raises SpecError where the user has replaced the tensors."""
+
+    def wait(self) -> None:
+        """Wait for the loop's queued work on each device whose copies would, so that they can be timed without it."""
+
+    def peek(self, first: int, end: int) -> Vector | None:
+        """A copy of the values from `first` to before `end`, padded with zeros; None unless all are in CPU memory.
+
+        This is the only method that other threads than the user's may call.
+        """
 
     def begin(self, piece: int, change: Vector) -> None:
         """Add a change, and begin to copy the sum. `change` may be overwritten afterwards."""
@@ -127,8 +137,3 @@ class Mirror:
             self.copy[piece] += exact
             self.synced[piece] = rounded
             self.is_finite = self.is_finite and is_finite(exact)
-
-
-def is_finite(values: Vector) -> bool:
-    with np.errstate(over="ignore", invalid="ignore"):
-        return math.isfinite(float(np.dot(values, values)))

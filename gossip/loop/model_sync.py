@@ -1,4 +1,4 @@
-"""The user's thread: syncs its model with x (mirror.py), and applies the update rule to x.
+"""The user's thread, for a model with a copy: syncs the model with x (mirror.py), and applies the update rule to x.
 
 It never waits for exchanges. Syncs have a budget, a share of the loop's time. They come when the node's pace asks for
 one, and in between as far as the budget allows, so that updates reach the model sooner.
@@ -16,21 +16,22 @@ import numpy as np
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.loop.mirror import Mirror, Vector
-from gossip.loop.steps import STALL_MAX, SYNC_SHARE, SYNC_SHARE_MAX, LoopSteps
+from gossip.loop import limits
+from gossip.loop.mirror import Mirror
+from gossip.loop.steps import SYNC_SHARE, SYNC_SHARE_MAX, LoopSteps
 from gossip.loop.user_model import UserModel
+from gossip.loop.whole_model import CopiedModel
+from gossip.mixing.array_store import ArrayStore, PlainMoments
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
-from gossip.mixing.second_moments import SecondMoments
 from gossip.protocol.exchanging.pacing import REPORT_S
+from gossip.training.interface import Where
 
 # Syncs with the largest budget once a peer is there; it fades over as many more. The rule cannot measure the
 # heterogeneity until the whole model was mixed three times.
 FIRST_SYNCS = 100
-# Values of a model that is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
-# step, and what it changes arrives with the next sync.
-SMALL_MAX = 1 << 19
+STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
 # A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
 # half a second, which would otherwise end exchanges for many seconds.
 OUTLIER_RATIO = 5.0
@@ -39,21 +40,11 @@ ALONE_EVERY_S = 0.5  # between two syncs while there is no peer
 LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
 
 
-class _Moments:
-    """The `OptimizerState` of a user's optimizer: only the moments that exchanges may average."""
-
-    def __init__(self, momentum: Mirror | None, squares: Mirror | None) -> None:
-        self.updates, self.momentum = 0, None if momentum is None else momentum.copy
-        self.second_moments = None if squares is None else SecondMoments(squares.copy)
-        self.has_second_moments = squares is not None
-        self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum.copy}
-
-    def on_foreign_x(self) -> None:
-        """The user's optimizer keeps its state."""
-
-
 class ModelSync(LoopSteps):
-    """`lock` guards the mirrors too."""
+    """Owns the `ArrayStore` of a small or medium model. `lock` guards the mirrors too."""
+
+    whole: CopiedModel
+    store_thread = Where.TRAINER
 
     def __init__(
         self, model: UserModel, seed: int, steps: int, policy: PolicyConfig, clock: Callable[[], float]
@@ -64,19 +55,22 @@ class ModelSync(LoopSteps):
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
         self.squares = None if model.second_moments is None else Mirror(model.second_moments, size)
         self._mirrors = [each for each in (self.mirror, self._momentum, self.squares) if each is not None]
-        self.replica = Replica(
+        self.store = ArrayStore(
             self.mirror.copy,
-            _Moments(self._momentum, self.squares),
+            PlainMoments(*(None if each is None else each.copy for each in (self._momentum, self.squares))),
             Frozen(np.array([(0, dim, TRAINED)], SEGMENT), dim),
-            seed=seed,
-            shares_momentum=model.momentum is not None,
             running_variances=model.running_variances,
             tensors=model.shapes,
             buffers=model.shared_buffers,
-            config=policy,
         )
-        self.is_small = size <= SMALL_MAX
-        self.is_received = False  # x came from other members, and is to replace the model
+        self.replica = Replica(self.store, seed, policy)
+        self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._is_received)
+        self._tensors, self._has_norms = model.tensors, bool(model.running_variances)
+        # A small model is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
+        # step, and what it changes arrives with the next sync.
+        self.is_small = size <= limits.SMALL_MAX
+        self._is_received = False  # x came from other members, and is to replace the model
+        self._is_downloaded = False  # as a newcomer's, and not as the final mean
         self._synced_at_s = clock()
         self._begun_at = self._ruled_at = steps  # when the current sync began; that the rule has seen
         self._oldest_at = self._synced_at = steps  # when the last complete sync began, and ended
@@ -87,21 +81,28 @@ class ModelSync(LoopSteps):
         self._is_awaited = self._has_left = False
 
     @property
+    def is_finite(self) -> bool:
+        return self.mirror.is_finite
+
+    @property
     def budget(self) -> float:
         at_first = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
         need = max(self.replica.policy.controls.heterogeneity, at_first, self.scales_rate)
         return SYNC_SHARE + need * (SYNC_SHARE_MAX - SYNC_SHARE)
 
     def on_step(self) -> None:
-        self.sync_if_awaited()
+        self.after_last_step()
         self.wait_while_paused(math.inf)
+        self.do_jobs()
         self.count()
-        if self._is_due() and self.lock.acquire(blocking=False):
-            try:
-                if self.may_step.is_set():  # else the final averaging has begun, and x must stay as it is
-                    self._sync_some()
-            finally:
-                self.lock.release()
+        if self._is_due():
+            self._tensors.wait()  # the loop's own work is not charged to the sync
+            if self.lock.acquire(blocking=False):
+                try:
+                    if self.may_step.is_set():  # else the final averaging has begun, and x must stay as it is
+                        self._sync_some()
+                finally:
+                    self.lock.release()
         if self.has_long_steps:
             self.news.set()
 
@@ -111,17 +112,21 @@ class ModelSync(LoopSteps):
         self._credit_s = min(self._credit_s + self.budget * (self._stepped_at_s - before_s), STALL_MAX * self.step_s)
 
     def sync_now(self, *, takes_x: bool = False) -> None:
-        """Make a complete sync, whatever the budget. takes_x: x replaces the model, if it is a final mean."""
+        self.do_jobs()
         with self.lock:
-            self.is_received |= takes_x and self.replica.mixer.exchanges > self._exchanges_synced
+            self._is_received |= takes_x and self.replica.counts.exchanges > self._exchanges_synced
             self._sync_all()
 
-    def sync_if_awaited(self) -> None:
+    def after_last_step(self) -> None:
+        """Make the sync that `stop_steps` waits for, if it does."""
         if self._is_awaited:
             with self.lock:
                 if self._is_awaited:
                     self._sync_all()
                     self.may_step.clear()
+
+    def on_download(self) -> None:
+        self._is_received = self._is_downloaded = True
 
     def leave(self, is_sound: bool) -> None:
         with self.lock:
@@ -144,13 +149,18 @@ class ModelSync(LoopSteps):
         self.may_step.clear()
 
     def apply_rule(self) -> None:
+        if not self.is_small:
+            with self.lock:
+                self._apply_rule()
+
+    def _apply_rule(self) -> None:
         """Make the rule's step for the user's steps that have reached x. For either thread, with the lock."""
         steps, self._ruled_at = self._synced_at - self._ruled_at, self._synced_at
         if steps and self.may_step.is_set():
-            self.replica.policy.on_steps(self.replica.x, steps, self.progress_at(self.steps))
+            self.replica.policy.on_steps(self.store.x, steps, self.progress_at(self.steps))
 
     def _is_due(self) -> bool:
-        if self.is_received:
+        if self._is_received:
             return True
         if self.is_alone and self._stepped_at_s < self._synced_at_s + ALONE_EVERY_S:
             return False
@@ -158,7 +168,7 @@ class ModelSync(LoopSteps):
         return self._credit_s > (0.0 if is_needed else self._cost_s)  # an extra sync must not delay a needed one
 
     def _sync_some(self) -> None:
-        if self.is_received:
+        if self._is_received:
             self._sync_all()
             return
         began = self.clock()
@@ -175,11 +185,13 @@ class ModelSync(LoopSteps):
         self._credit_s -= took_s
 
     def _sync_all(self, with_rule: bool = True) -> None:
-        if self.is_received:
-            self.replica.mixer.variances.clip(self.replica.x)
+        if self._is_received:
+            if self._is_downloaded and self.is_small and self._has_norms:
+                self.whole.keep_statistics(self.store.x, self.mirror.read())
+            self.store.variances.clip(self.store.x)
             for mirror in filter(None, (self.mirror, self._momentum)):  # donors send no second moments
                 mirror.overwrite()
-            self.is_received = False
+            self._is_received = self._is_downloaded = False
             return
         for mirror in self._mirrors:
             mirror.sync()
@@ -188,11 +200,11 @@ class ModelSync(LoopSteps):
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
-        self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.mixer.exchanges
+        self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.counts.exchanges
         self._syncs_with_peers += not self.is_alone
         self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self.clock()
         if self.is_small and with_rule:
-            self.apply_rule()
+            self._apply_rule()
             # A rule's change goes to the model at once, unless this sync took several steps: a GPU would be waited for.
             if self._begun_at == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
                 self.mirror.sync()

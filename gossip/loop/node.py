@@ -22,12 +22,13 @@ from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.downloads import Download, Progress
-from gossip.loop.member_links import MemberLinks
+from gossip.loop.downloads import Download, Progress, Take
+from gossip.loop.means import Waits
+from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
-from gossip.loop.trainer import LoopTrainer, Take
+from gossip.loop.trainer import LoopTrainer
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
@@ -46,6 +47,7 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
+from gossip.training.effect_stages import EffectStages
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
 SETTLE_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
@@ -127,12 +129,13 @@ class BackgroundNode:
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
-        trainer.sync.has_state = lambda: self.is_over or trainer.sync.may_step.is_set()
+        self._is_stopped = False
         self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
         self._thread.start()
 
     def stop(self, reason: str) -> None:
         """Leave the swarm in order, now."""
+        self._is_stopped = True
         self._call(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
         self._thread.join(CLOSE_S)
 
@@ -172,13 +175,14 @@ class BackgroundNode:
 
         self._call(count)
 
-    def end_run(self) -> bool:
+    def end_run(self) -> Waits[bool]:
         """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
         self._call(lambda engine: engine.node.life.settling.release())
         progress = Progress(self.notify, SETTLE_S)
         while not (has_ended := self.has_ended.wait(1.0)):
             if not progress.goes_on(self._averaged, f"final averaging: {self._averaged} exchanges are done"):
                 break
+            yield 0.0
         self.stop("the loop has ended")
         if self._is_cut_short or not has_ended:
             self.notify("the final averaging is incomplete, so the members' models differ; connections may be slow")
@@ -200,17 +204,18 @@ class BackgroundNode:
 
     def download(
         self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
-    ) -> None:
+    ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
         known = self._call(lambda engine: self._others(engine.node, or_linked=True)) or []
         if self._swarm is None or not (endpoints := [each for each in known if each[1] in members]):
             return
         spec_hash, keys, links = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
-        # For members without a link. A key of its own, so that the node's links stay as they are.
-        with contextlib.closing(open_transport(KeyPair.new(), self._options, Ledger())) as transport:
+        transport = open_transport(KeyPair.new(), self._options, Ledger())
+        with contextlib.closing(LiveRoutes(links, transport, spec_hash)) as routes:
             transport.use_permit(permit)
-            Download(transport, spec_hash, links, requests, take).run(endpoints, goes_on)
+            for _ in Download(routes, requests, take, time.perf_counter).run(endpoints, goes_on):
+                yield 0.0  # polling the routes waits
 
     def records(self) -> list[dict[str, Any]]:
         """Of this member, and then the others that we know, by key."""
@@ -250,9 +255,12 @@ class BackgroundNode:
         with contextlib.ExitStack() as stack:
             stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may take it
             live = self._start(stack)
-            stages, own = self._trainer.open(live.folder.path, live.ledger.record_gain)
+            if not self._open_trainer(live.folder.path):
+                return
+            stages = EffectStages(self._trainer, live.ledger.record_gain)
             stages.frozen_digests = self._frozen.digests
-            main = MainLoop(live, self._trainer, stages, live.observe, **own, **self._resumed(live.ledger))
+            own = self._trainer.settings | self._resumed(live.ledger)
+            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **own)
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
             engine.layout = self._frozen.layout
@@ -262,13 +270,27 @@ class BackgroundNode:
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._trainer.is_finite else "failed"
+            outcome = "finished" if self.is_over else "left" if self._trainer.sync.is_finite else "failed"
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
             if result.get("cut_off_from") and engine.finished != RESTARTS:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
             live.folder.note(result=result)
+
+    def _open_trainer(self, folder: Path) -> bool:
+        """Have the user's thread do that, since it reads the model. False if that has stopped the node instead."""
+        is_open = threading.Event()
+
+        def job() -> None:
+            self._trainer.open(folder)
+            is_open.set()
+
+        self._trainer.sync.post(job)
+        while not is_open.wait(0.1):
+            if self._is_stopped:
+                return False
+        return True
 
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
         """What the main loop does in each round for the user's thread."""

@@ -1,31 +1,44 @@
-"""The user's thread: counts its steps, and waits while the run is paused. A subclass brings updates to its model."""
+"""The user's thread: counts its steps, waits while the run is paused, and does the jobs that only it may do.
+
+No other thread touches the user's tensors through their library: a GPU's driver may not allow that, and the current
+device and autocast belong to one thread. A subclass brings the exchanges' updates to the tensors: through a copy of the
+model (model_sync.py), or in place (device_sync.py).
+"""
 
 from __future__ import annotations
 
 import math
+import queue
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+from gossip.loop.whole_model import WholeModel
+from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
+from gossip.training.interface import Where
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
 SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # of the loop's time, at a heterogeneity of 0 and of 1
-STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
+
+Job = Callable[[], object]
 
 
 class LoopSteps(ABC):
     """Methods are for the user's thread, unless they say otherwise. `lock` guards the replica."""
 
+    replica: Replica
+    whole: WholeModel
+    store_thread: Where  # on which exchanges work on the store
+
     def __init__(self, steps: int, clock: Callable[[], float]) -> None:
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
 
         # The node's threads set these.
         self.may_step = threading.Event()  # clear while the run is paused, or the swarm's model is being loaded
         self.is_over: Callable[[], bool] = lambda: False
         self.is_alone = True
         self.scales_rate = False  # the swarm's learning rate grows with its members
-        self.has_state: Callable[[], bool] = self.may_step.is_set  # the node's download is complete and trusted
         self.period = 1  # steps between two reports, as the node's pace asks
         self.progress_at: Callable[[int], float] = lambda steps: 0.0  # of the run, estimated
         self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
@@ -36,6 +49,12 @@ class LoopSteps(ABC):
         self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
 
         self.clock, self._stepped_at_s = clock, clock()
+        self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()  # the core bounds what it asks for at once
+
+    @property
+    @abstractmethod
+    def is_finite(self) -> bool:
+        """Whether the model was, as far as it has been read."""
 
     @property
     def every(self) -> int:
@@ -57,11 +76,19 @@ class LoopSteps(ABC):
         """The optimizer has made a step. Waits while the run is paused; else it takes a small share of a step."""
 
     @abstractmethod
-    def sync_now(self) -> None:
-        """Give the model all that has arrived, whatever the budget."""
+    def sync_now(self, *, takes_x: bool = False) -> None:
+        """Give the model all that has arrived, whatever the budget. takes_x: the store holds a final mean."""
 
-    def sync_if_awaited(self) -> None:  # noqa: B027
-        """Make the sync that `stop_steps` waits for, if it does."""
+    @abstractmethod
+    def after_last_step(self) -> None:
+        """The optimizer has made a step after the end of the run: do what the final averaging waits for."""
+
+    @abstractmethod
+    def apply_rule(self) -> None:
+        """Make the rule's step, unless the user's thread does. For the trainer's thread."""
+
+    def on_download(self) -> None:  # noqa: B027
+        """The store is about to get the swarm's model. For the store's thread, with the lock."""
 
     def leave(self, is_sound: bool) -> None:  # noqa: B027
         """The user makes no more steps. is_sound: the model is as the last one left it, and others may have it."""
@@ -69,6 +96,11 @@ class LoopSteps(ABC):
     def stop_steps(self) -> None:
         """Make the user's next step wait. For the trainer's thread, with the lock."""
         self.may_step.clear()
+
+    def allow_steps(self) -> None:
+        """End the wait of the user's thread. For the trainer's thread."""
+        self.may_step.set()
+        self.post(lambda: None)
 
     def count(self) -> None:
         """Count a step, without a sync."""
@@ -80,10 +112,35 @@ class LoopSteps(ABC):
         if self.steps >= self.report_at:
             self.news.set()
 
-    def wait_while_paused(self, patience_s: float) -> bool:
+    def wait_while_paused(self, timeout_s: float) -> bool:
         """False where the run is over, or paused for longer."""
-        deadline = self.clock() + patience_s
+        deadline = self.clock() + timeout_s
         while not self.may_step.is_set() and not self.is_over() and (left_s := deadline - self.clock()) > 0:
-            self.may_step.wait(min(left_s, PAUSE_POLL_S))
+            self.do_jobs(min(left_s, PAUSE_POLL_S))
             self._stepped_at_s = self.clock()
         return self.may_step.is_set()
+
+    # -- Jobs ----------------------------------------------------------------------------------------
+
+    def post(self, job: Job) -> None:
+        """Have the user's thread call `job` between two steps, with the lock. For any thread."""
+        self._jobs.put(job)
+
+    def do_jobs(self, timeout_s: float = 0.0) -> None:
+        """Do the jobs that are waiting, in order. With a timeout, wait so long for the first one."""
+        self.whole.refresh_shared()
+        if self.whole.is_set_aside:  # the tensors hold another model
+            self.may_step.wait(timeout_s)
+            return
+        try:
+            jobs = [self._jobs.get(timeout=timeout_s)] if timeout_s else []
+        except queue.Empty:
+            return
+        if waiting := len(jobs) + self._jobs.qsize():
+            with self.lock:
+                self._before_jobs()
+                for _ in range(waiting):
+                    (jobs.pop() if jobs else self._jobs.get())()
+
+    def _before_jobs(self) -> None:  # noqa: B027
+        """Prepare the tensors."""

@@ -1,81 +1,123 @@
-"""The trainer's thread: presents a user's loop to the node as a trainer (training/interface.py).
+"""Presents a user's loop to the node as a trainer (training/interface.py), whatever the size of its model.
 
-The user's thread makes the steps, and has its own part in steps.py. This one reports them, and serves exchanges:
-on a copy of the model (external_trainer.py), or on the tensors of a large one (streaming/trainer.py).
+The user's thread makes the steps, and has its own part in steps.py. The trainer's thread reports them.
 """
 
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
+from gossip.loop.device_sync import DeviceSync
+from gossip.loop.means import FinalMean, Peers, Waits, holding_mean
+from gossip.loop.model_sync import ModelSync
 from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
+from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.models.interface import Evaluation
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FragmentRequest, Status
-from gossip.training.effect_stages import OnPart, Stages
-from gossip.training.interface import AnyReplica, ExchangeCpu, steps_done
-
-ASKED_MAX = 8  # members whose models make a mean: with more, it hardly changes
-
-Take = Callable[[bytes, int, bytes], None]  # gets a member's key, a fragment's index and its body; may raise PeerError
+from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
+from gossip.transfer.differences import Differences, starting_weights
+from gossip.transfer.transfer import Fragments, ModelTransfer
 
 
-class Peers(Protocol):
-    """The node, as the user's thread needs it for a mean. node.py describes these methods."""
+class LoopTrainer:
+    """A parameter store and a transfer for a user's model. Make it on the user's thread.
 
-    key: bytes
-    ends_by_download: bool
-    notify: Callable[[str], object]
+    Its defence has no common samples to try updates on, so it only cuts long ones.
 
-    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
-    def set_status(self, **fields: Any) -> None: ...
-    def end_run(self) -> bool: ...
-    def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
-    ) -> None: ...
+    Args:
+        model: Decides which store and which encoding of transfers it gets: see limits.py.
+        seed: 0 to 2**63 - 1, for random rounding.
+        steps: That the user has made before, as this member.
+        policy: The update rule and the defence.
+        clock: Monotonic seconds.
+    """
 
+    loss_thread = Where.LOOP
 
-class LoopTrainer(ABC):
-    """Its defence has no common samples to try updates on, so it only cuts long ones."""
-
-    def __init__(self, model: UserModel, sync: LoopSteps, replica: AnyReplica) -> None:
-        self.model, self.sync, self.replica = model, sync, replica
-        self.lock, self.policy = sync.lock, replica.policy
+    def __init__(
+        self,
+        model: UserModel,
+        seed: int,
+        steps: int = 0,
+        policy: PolicyConfig = DEFAULT_POLICY,
+        clock: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self.sync: LoopSteps = (
+            ModelSync(model, seed, steps, policy, clock)
+            if model.device is None
+            else DeviceSync(model, model.device, seed, steps, policy, clock)
+        )
+        self.model, self.replica, self.policy = model, self.sync.replica, self.sync.replica.policy
+        self.transfer = ModelTransfer(self.replica)
+        self.lock, self.store_thread = self.sync.lock, self.sync.store_thread
         self.exchange_cpu = ExchangeCpu()
         self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
         self.loss, self.accuracy = 0.0, -1.0  # as the user logged them last
         self.batch, self.learning_rate, self.rate_scale = 1, 0.0, 1.0  # the core sets these; only the last one counts
-        self._reported_steps = self._reported_period = sync.steps
-        self._clock, self._reported_at_s = sync.clock, sync.clock()
+        self._reported_steps = self._reported_period = steps
+        self._clock, self._reported_at_s = clock, clock()
+
+    # -- Whole models, on the user's thread ------------------------------------------------------------
+
+    def open(self, folder: Path) -> None:
+        """The node has its run folder, which keeps the starting weights. Raises SpecError where the disk is full."""
+        model, whole = self.model, self.sync.whole
+        if model.sends_differences:
+            start = starting_weights(model.form, whole.read, folder, model.frozen.layout)
+            self.transfer.differences = Differences(start, whole.shared, is_coarse=model.is_streamed)
+            whole.open(start)
 
     @property
-    @abstractmethod
-    def is_finite(self) -> bool:
-        """Whether the model was, as far as it has been read."""
+    def settings(self) -> dict[str, Any]:
+        """The fields of the node's NodeSettings that depend on the model's size, once it is open."""
+        return {"start_digests": self.transfer.digests, "is_streamed": self.model.is_streamed}
 
-    @abstractmethod
-    def open(self, folder: Path, on_part: OnPart) -> tuple[Stages, dict[str, Any]]:
-        """The node has its run folder. Returns the work for each effect, and fields of its NodeSettings."""
+    def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
+        """Judge donors by the user's loss, if there is one. The model is as it was afterwards."""
+        whole, loss = self.sync.whole, self.model.loss
+        if loss is None:
+            return self.transfer.compare_donors(donors, None, whole.read)
 
-    @abstractmethod
-    def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared: ...
+        def loss_of(model: Fragments) -> float:
+            whole.write(model)
+            return found if math.isfinite(found := float(loss())) else math.inf
 
-    @abstractmethod
+        with whole.set_aside() as own:
+            return self.transfer.compare_donors(donors, loss_of, own)
+
+    def accept_download(self) -> None:
+        """On the store's thread. A model with a copy gets it at its next sync."""
+        self.sync.on_download()
+        self.transfer.accept(self.sync.whole.read if self.model.is_streamed else None)
+
     def holding_mean(self, peers: Peers, within_s: float) -> AbstractContextManager[int]:
-        """See `LoopMember.mean`. For the user's thread."""
+        """See `LoopMember.mean`."""
+        return holding_mean(self.transfer, self.sync, peers, within_s)
 
-    @abstractmethod
-    def finish(self, peers: Peers) -> None:
-        """The run is over: end the node, and give the model the members' mean. For the user's thread."""
+    def finish(self, peers: Peers) -> Waits[None]:
+        """The run is over: end the node, and give the model the members' mean."""
+        if peers.ends_by_download:
+            yield from FinalMean(self.transfer, self.sync, peers).run()
+        else:  # the exchanges' mean lacks the steps that were made after the run's end
+            self.sync.sync_now(takes_x=(yield from peers.end_run()))
+        if self.transfer.differences is not None:
+            self.transfer.differences.start.path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """The node has ended: delete what was kept for downloads."""
+        self.sync.whole.close()
+        self.transfer.drop()
+
+    # -- Steps and reports -----------------------------------------------------------------------------
 
     @property
     def steps(self) -> int:
@@ -100,9 +142,9 @@ class LoopTrainer(ABC):
         return self.policy.rate_factor(self.rate_scale), self.policy.controls.renormalisation
 
     def begin(self, ramp_steps: int) -> None:
-        """The user steps from now on. ramp_steps: 0 unless the state came from others: then it replaces the model."""
+        """The user steps from now on, at the rate of its own schedule."""
         self.policy.on_new_state()
-        self.sync.may_step.set()
+        self.sync.allow_steps()
 
     def advance(self) -> ev.StepsDone | None:
         """Wait for the user's next steps, or for `wake`."""
@@ -113,6 +155,7 @@ class LoopTrainer(ABC):
     def poll(self) -> ev.StepsDone | None:
         """A report, if a period has ended or the swarm's clock needs one."""
         sync = self.sync
+        sync.apply_rule()
         is_due = sync.has_long_steps or sync.steps >= sync.report_at or self._clock() > self._reported_at_s + REPORT_S
         if sync.period_ended_at == self._reported_period and not (is_due and sync.steps > self._reported_steps):
             return None
@@ -140,8 +183,15 @@ class LoopTrainer(ABC):
         self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
         self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
-    def take_shared(self, parcel: bytes) -> None:  # noqa: B027
+    def take_shared(self, parcel: bytes) -> None:
         """Nothing: the user's loop has its own samples."""
+
+    def state(self, into: TrainerState | None = None) -> TrainerState:
+        """No arrays: the user saves the model."""
+        return TrainerState({}, {"steps": self.steps})
+
+    def state_in_place(self) -> TrainerState:
+        return self.state()
 
     def show_work(self, number: int) -> str:
         """Nothing: only the user's loop knows its samples, and its steps."""

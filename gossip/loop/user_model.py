@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from gossip.codec.projections import Tensor
+from gossip.kernels.blocks import BLOCK
+from gossip.loop import limits
 from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.mirror import FlatTensors
+from gossip.mixing.device_model import DeviceModel
+from gossip.transfer.files import ModelForm
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,5 +30,23 @@ class UserModel:
     frozen: FrozenPart = field(default_factory=FrozenPart)
     # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
     remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
-    device: Any = None  # a `DeviceModel` of streaming/device.py, unless the model is small
-    is_streamed: bool = False  # exchanges work on that too, and not on a copy
+    buffers_start: int | None = None  # where `tensors` has its buffers, in a block of their own; None without any
+    is_bfloat16: bool = False  # all of `tensors`
+    device: DeviceModel | None = None  # of a streamed model: exchanges work on that, and not on a copy
+    differences: bool | None = None  # whether it is transferred as differences; None leaves that to its size
+
+    @property
+    def is_streamed(self) -> bool:
+        return self.device is not None
+
+    @property
+    def sends_differences(self) -> bool:
+        """Whether it is transferred as its difference from the starting weights, and not in 8 bits."""
+        if self.is_streamed:
+            return True
+        return self.tensors.size > limits.SMALL_MAX if self.differences is None else self.differences
+
+    @property
+    def form(self) -> ModelForm:
+        trained = self.tensors.size if self.buffers_start is None else self.buffers_start
+        return ModelForm(-(-self.tensors.size // BLOCK), -(-trained // BLOCK), self.is_bfloat16)

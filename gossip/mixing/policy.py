@@ -1,4 +1,4 @@
-"""Connects a trainer and its mixer to the update rule (gossip/rule) and to the defence (trust.py).
+"""Connects a trainer and its replica to the update rule (gossip/rule) and to the defence (trust.py).
 
 Every trainer gets the same `ExchangePolicy` from its `Replica`. The defence sees each update first, and the rule sees
 what is left of it.
@@ -26,34 +26,8 @@ from gossip.rule import Controls, Layout
 AGE_SCORE = np.float32(1e-30)
 
 
-class Policy:
-    """What a mixer asks of its policy. These answers are plain gossip averaging: every peer is followed in full."""
-
-    def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
-        """A new float32[blocks], not negative where `drift` is not: the blocks with the highest scores are offered.
-
-        drift: float32[blocks], since each was last mixed. ages: int32[blocks], exchanges since then.
-        """
-        return drift + AGE_SCORE * ages.astype(np.float32)
-
-    def share_of(self, update: Update) -> float:
-        """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
-        return 1.0
-
-    def accepts(self, update: Update, *vectors: Vector) -> bool:
-        """Whether what is left of the update may stay. If not, the policy has taken it from the vectors."""
-        return True
-
-    def is_worse(self, peer: bytes) -> bool:
-        """Whether this peer is to move towards us even where we do not follow it."""
-        return False
-
-    def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
-        """Take note of what has stayed of an update. failed: bool[its blocks], true where nothing was mixed."""
-
-
-class ExchangePolicy(Policy):
-    """Only the trainer's thread changes it; other threads may read `controls`."""
+class ExchangePolicy:
+    """One thread at a time changes it; other threads may read `controls`."""
 
     def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = ()) -> None:
         """statistics: where x has running statistics."""
@@ -65,20 +39,31 @@ class ExchangePolicy(Policy):
         self.controls = self._controls_at(0.0)  # of the next step
         self.steps, self._is_paused = 0, False
 
-    # -- For the mixer -------------------------------------------------------------------------------
+    # -- For the replica -----------------------------------------------------------------------------
 
     def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
-        if self._is_paused:  # the final averaging must reach every block, whatever the rule prefers
-            return super().scores(drift, ages)
-        scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
-        if scores.shape != drift.shape or not scores.min() >= 0.0:
-            raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
-        return super().scores(scores, ages)
+        """Score the blocks that an offer may hold: those with the highest scores are offered.
+
+        Args:
+            drift: float32[n], the squared distance that each has moved since it was last mixed; -1 if not finite.
+            ages: int32[n], exchanges since then.
+
+        Returns:
+            A new float32[n], not negative where `drift` is not.
+        """
+        scores = drift
+        if not self._is_paused:  # the final averaging must reach every block, whatever the rule prefers
+            scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
+            if scores.shape != drift.shape or not scores.min() >= 0.0:
+                raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
+        return scores + AGE_SCORE * ages.astype(np.float32)
 
     def share_of(self, update: Update) -> float:
+        """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
         return self.trust.share_of(update) if self.config.trust.enabled else 1.0
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
+        """Whether what is left of the update may stay. If not, it has been taken from the vectors."""
         return self.trust.accepts(update, *vectors)
 
     @property
@@ -93,6 +78,7 @@ class ExchangePolicy(Policy):
         return False
 
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
+        """Tell the rule what has stayed of an update. failed: bool[its blocks], true where nothing was mixed."""
         if self._is_paused:
             return
         blocks, change = update.blocks, update.change
@@ -125,7 +111,7 @@ class ExchangePolicy(Policy):
         return max(rate, scale * min(1.0, rate))
 
     def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
-        """See `Trust.on_own_loss`. ref: the mixer's."""
+        """See `Trust.on_own_loss`. ref: the store's."""
         if has_reverted := self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref):
             self._rule.reset(self.rule_state)
         return has_reverted
@@ -136,6 +122,7 @@ class ExchangePolicy(Policy):
         return self.controls.heterogeneity >= NON_IID_FROM
 
     def is_worse(self, peer: bytes) -> bool:
+        """Whether this peer is to move towards us even where we do not follow it."""
         return self.trust.is_worse(peer)
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:

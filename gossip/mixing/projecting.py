@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -11,9 +10,10 @@ import numpy as np
 from gossip.codec.body import malformed
 from gossip.codec.projections import Group
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.mixer import Averaged, Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.statistics import MixStatistics
+from gossip.mixing.store import ParameterStore
 from gossip.mixing.update import Update, Vector
 from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
@@ -24,13 +24,11 @@ BUDGET_MIN = 8192  # bytes of projections that any offer may carry; a large one,
 class Projecting:
     """One node's side. Remembers the directions of each open exchange."""
 
-    def __init__(
-        self, x: Vector, moments: Callable[[], Averaged], mixer: Mixer, policy: ExchangePolicy, seed: int
-    ) -> None:
-        """moments: returns the momentum or the second moments, if exchanges may average them."""
+    def __init__(self, store: ParameterStore, policy: ExchangePolicy, seed: int) -> None:
+        """A store whose layout names no tensors has no low-rank part."""
         self.low_rank = LowRank(policy.layout.tensors, seed)
-        self._x, self._moments, self.mixer, self._policy = x, moments, mixer, policy
-        self._momentum = found if isinstance(found := moments(), np.ndarray) else None
+        self._x, self._store, self._policy = store.x, store, policy
+        self._momentum = found if isinstance(found := store.moments, np.ndarray) else None
         self._are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open: dict[int, tuple[Subspace, int]] = {}  # by exchange id, with our steps at the offer
         self._round_trip = 0  # of the last answer, in steps
@@ -50,7 +48,7 @@ class Projecting:
         policy, x, momentum = self._policy, self._x, self._momentum
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
             return b""
-        movement = x[group.span] - self.mixer.ref[group.span] if momentum is None else momentum[group.span]
+        movement = x[group.span] - self._store.ref[group.span] if momentum is None else momentum[group.span]
         weights = policy.config.rule.weights(awaited, self._round_trip)
         sent = momentum if with_momentum and weights[1] else None
         first, count, _ = group.key
@@ -91,18 +89,17 @@ class Projecting:
         self._open.pop(exchange_id, None)
 
     def _factors(self, group: Group) -> bytes:
-        own = self._moments()
+        own = self._store.moments
         return factored_moments.encode(own.squares, group) if isinstance(own, SecondMoments) else b""
 
     def _average_factors(self, given: Projections) -> None:
-        if given.factors and isinstance(own := self._moments(), SecondMoments):
+        if given.factors and isinstance(own := self._store.moments, SecondMoments):
             factored_moments.average(own.squares, given.subspace.group, given.factors)
             own.bound_steps(given.subspace.group.span)
 
     def _bound(self, mixed: MixStatistics) -> float:
         """Half the distance between both models, as the blocks that the defence has accepted show it."""
-
-        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self.mixer.frozen.exchanged)
+        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self._store.exchanged)
 
     def _move(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
         x, policy, span = self._x, self._policy, subspace.group.span
@@ -110,7 +107,7 @@ class Projecting:
         rows = x.reshape(-1, BLOCK)[first:end]
         before = rows.copy() if policy.judges_low_rank else None
         with policy.rule_state.measured.watching(x):
-            with self.mixer.variances.widened(x):
+            with self._store.variances.widened(x):
                 subspace.add(x, update)
             if before is None:
                 return True

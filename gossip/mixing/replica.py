@@ -1,274 +1,443 @@
-"""One node's copy of the parameters, and its side of every exchange.
+"""One member's side of every exchange, from the offer to the answer, for a model in any parameter store.
 
-Remembers what each open exchange offered. Does not know the model, the data, sockets or clocks. Between two calls the
-owner may train x in place. Only one thread changes a Replica, so nothing here locks; others may call `offered` and
-`fragment`, which just read.
+    offerer     offer, encode_offer ──►                                         ──► decode_answer, apply
+    responder                           decode_offer, respond, encode_answer
+
+The responder moves half way to the offered blocks, and answers with that update. The offerer subtracts it exactly once,
+however late it comes, so the sum of both models is kept. The codec computes the update, the defence may drop some of
+it, and the rule sees what is left (policy.py).
+
+Moments and low-rank projections (projecting.py) travel with the blocks, and count only if the defence has accepted
+those. Each side moves towards the moments that the other had when it sent its message, so their sum is kept on average
+only, and moments that never arrive need not be made up for.
+
+A replica knows no sockets or clocks, and a peer is only a key. One thread at a time may change it. The methods that
+encode and decode change nothing, so another thread may call them meanwhile.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from typing import Any, Protocol
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.codec.fragment import Fragment, fragment_count
-from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Vector
-from gossip.codec.partial_state import PartialState
-from gossip.codec.projections import Tensor
+from gossip.codec.body import Encoded, malformed
+from gossip.codec.fragment import Fragment, fragment_count, fragment_of, fragment_span
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Blocks, Mask, Vector
+from gossip.codec.momentum import Momentum
+from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
 from gossip.errors import InvariantError
+from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
-from gossip.mixing.frozen import Frozen
-from gossip.mixing.mixer import Mixer, MixStatistics
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import Projecting
-from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
-from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.rule import Layout
-from gossip.rule.low_rank import MODEL_MAX, Projections
+from gossip.mixing.selection import highest
+from gossip.mixing.statistics import ExchangeCounts, MixStatistics
+from gossip.mixing.store import Moments, ParameterStore
+from gossip.mixing.update import Update
+from gossip.rule.low_rank import Projections
+
+Part = TypeVar("Part")
 
 
-class OptimizerState(Protocol):
-    """An optimizer's state, as far as exchanges and joining nodes need it. Its arrays are as long as x."""
+class Outgoing(NamedTuple, Generic[Part]):
+    """An offer or an answer before it is encoded."""
 
-    updates: int  # steps since the arrays were all 0
+    part: Part  # the codec's own message, about blocks
+    projections: bytes = b""
 
-    @property
-    def arrays(self) -> dict[str, Vector]: ...
-    @property
-    def momentum(self) -> Vector | None:
-        """The state that joining nodes are given; None if this optimizer has none."""
 
-    @property
-    def has_second_moments(self) -> bool: ...
-    @property
-    def second_moments(self) -> SecondMoments | None:
-        """Adam's, which exchanges may average, but joining nodes are not given; None before the first step."""
+class Incoming(NamedTuple, Generic[Part]):
+    """A peer's offer or answer after it was decoded."""
 
-    def on_foreign_x(self) -> None:
-        """Part of x was loaded from another node: reset the state that it does not send."""
+    part: Part
+    projections: Projections | None = None
+
+
+@dataclass(slots=True)
+class _OpenOffer:
+    offered: AnyOffered
+    is_given_up: bool = False  # its answer is late, and its blocks are free again
 
 
 class Replica:
-    """x: float32[n * BLOCK], the parameters, padded with zeros to whole blocks. Changed in place, never replaced."""
+    """A member's model as exchanges see it. Keeps a few bytes for each block, however many peers there are.
 
-    def __init__(
-        self,
-        x: Vector,
-        optimizer: OptimizerState,
-        frozen: Frozen,
-        *,
-        seed: int,
-        shares_momentum: bool,
-        running_variances: Sequence[tuple[slice, slice]] = (),
-        tensors: Sequence[Tensor] = (),
-        buffers: Sequence[slice] = (),
-        config: PolicyConfig = DEFAULT_POLICY,
-    ) -> None:
-        """Builds the mixer and its policy, for any trainer.
+    Args:
+        store: Holds the model.
+        seed: 0 to 2**64 - 1, for random rounding and directions.
+        config: The update rule with its codec, and the defence.
+    """
 
-        seed: 0 to 2**64 - 1, for the random rounding of momentum. shares_momentum: exchanges may average it.
-        running_variances: where x has the means and the variances of each batch normalisation. buffers: where it has
-        other values that no optimizer trains. tensors: its arrays; without them, only blocks are exchanged.
-        """
-        self.x, self.frozen, self.rule, self.exchanged = x, frozen, config.rule, frozen.exchanged
-        statistics = [span for both in running_variances for span in both]
-        untrained, exchanged = [*statistics, *buffers, *frozen.spans], frozen.exchanged // BLOCK
-        tensors = tensors if x.size <= MODEL_MAX else ()
-        tensors = [each for each in tensors if not any(span.start <= each.start < span.stop for span in frozen.spans)]
-        layout = Layout(
-            x.size // BLOCK, untrained, tensors=tensors, exchanged=exchanged, is_adam=optimizer.has_second_moments
-        )
-        self.policy = ExchangePolicy(layout, config, statistics)
-        self.mixer = Mixer(x, seed, frozen, self.policy, RunningVariances(running_variances), config.rule.codec)
-        self._optimizer, self.shares_momentum = optimizer, shares_momentum
-        self.fragments = fragment_count(self.mixer.n_blocks)  # that make up the state
-        self._moments = partial(_moments_of, optimizer, shares_momentum)
-        self.projecting = Projecting(x, self._moments, self.mixer, self.policy, seed)
-        # What was loaded of another node's state, which is how a newcomer begins; None when nothing is being loaded.
-        self._partial: PartialState | None = PartialState(self.mixer.n_blocks)
-        # Our arrays, counters and optimizer steps, while a newer state is loaded over them.
-        self._own_state: tuple[dict[str, NDArray[Any]], dict[str, float], int] | None = None
-        self._offered: dict[int, AnyOffered] = {}  # by exchange id, until the answer is applied
-        self._given_up: set[int] = set()  # ids in `_offered` whose answer is late
+    def __init__(self, store: ParameterStore, seed: int = 0, config: PolicyConfig = DEFAULT_POLICY) -> None:
+        self.store, self.rule, self.fragments = store, config.rule, fragment_count(store.blocks)
+        self.policy = ExchangePolicy(store.layout, config, store.statistics)
+        self.coder = store.coder(config.rule.codec, seed)
+        self.projecting = Projecting(store, self.policy, seed)
+        self.counts = ExchangeCounts()
+        self.applied_in_part = 0  # answers since this process began, of whose update the defence dropped some or all
+        self.in_flight = np.zeros(store.blocks, np.int32)  # offers that hold the block, and whose answer is awaited
+        self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
+        self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
+        self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
+        self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
+        self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
 
-    @property
-    def relative_distance(self) -> float:
-        return self.mixer.relative_distance
-
-    @property
-    def failed_share(self) -> float:
-        return self.mixer.counts.failed_share
-
-    def arrays(self) -> dict[str, NDArray[Any]]:
-        """The arrays that a checkpoint keeps, by name: not copies."""
-        return {"x": self.x, **self._optimizer.arrays, **self.mixer.arrays()}
-
-    def is_finite(self) -> bool:
-        """Whether x is finite, by one dot product instead of a test of every element."""
-        with np.errstate(over="ignore", invalid="ignore"):
-            return math.isfinite(float(np.dot(self.x, self.x)))
-
-    # -- Exchanging ----------------------------------------------------------------------------------
+    # -- 1. The offer --------------------------------------------------------------------------------
 
     def offer(
-        self, exchange_id: int, fraction: float, skip_in_flight: bool, with_momentum: bool = False, bits: int = 4
-    ) -> AnyOffer | None:
-        """Offer blocks, see `Mixer.offer`; None if none can be."""
-        momentum = self._moments() if with_momentum else None
-        offer = self.mixer.offer(self.x, fraction, skip_in_flight, momentum, bits)
-        if offer is not None:
-            self._offered[exchange_id] = offer.offered
-        return offer
+        self,
+        exchange_id: int,
+        fraction: float,
+        *,
+        skip_in_flight: bool = True,
+        with_moments: bool = False,
+        bits: int = 4,
+        with_projections: bool = True,
+        projects_momentum: bool = True,
+    ) -> Outgoing[AnyOffer] | None:
+        """Offer the blocks that the rule scores highest, and remember them until the answer comes.
 
-    @property
-    def has_second_moments(self) -> bool:
-        """Whether exchanges may average Adam's second moments, once there are some."""
-        return self._optimizer.has_second_moments
+        Args:
+            exchange_id: Names the exchange in later calls.
+            fraction: The share of the blocks that are not frozen, above 0 and up to 1; as far as one message holds it.
+            skip_in_flight: Leave out blocks whose answer is awaited. Otherwise the same difference is halved several
+                times, and swarms diverge at a round trip of two exchange periods.
+            with_moments: Send momentum or Adam's second moments too, and ask for the peer's.
+            bits: For each value, 3, 4 or 8, with the lattice codec.
+            with_projections: Add the low-rank part, if the rule and the store have one.
+            projects_momentum: That part may cover the momentum too.
 
-    @property
-    def awaited(self) -> int:
-        """Offers whose answers are expected."""
-        return len(self._offered) - len(self._given_up)
+        Returns:
+            None if every block is in flight, frozen or not finite.
+        """
+        if projects := with_projections and self.projecting.is_active:
+            with_moments = with_moments and not self.projecting.takes_second_moments()
+            fraction = min(fraction, (self._room(bits, with_moments) - 1) / self.store.layout.exchanged)
+        with_moments = with_moments and self._has_moments
+        count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
+        if not (blocks := self._choose(count, skip_in_flight)).size:
+            return None
+        with self.store.open(blocks, with_moments) as moments:
+            self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
+            if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
+                return None
+            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks))
+        awaited = sum(not each.is_given_up for each in self._open.values())
+        self._open[exchange_id] = _OpenOffer(offer.offered)
+        self.in_flight[blocks] += 1
+        self.counts.offers += 1
+        if not projects:
+            return Outgoing(offer)
+        return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, awaited, projects_momentum))
+
+    def _choose(self, count: int, skip_in_flight: bool) -> Blocks:
+        """Up to `count` blocks. Those that no peer can read come first: the offer asks for the peer's values."""
+        among = self.store.survey(self.coder, self._drift, count)
+        drift = self._drift[among]
+        # At least 0: a checkpoint writes a large array some exchanges later than their count.
+        scores = self.policy.scores(drift, np.maximum(self.counts.exchanges - self._mixed_at[among], 0))
+        lost = self.coder.lost_blocks() - among.start
+        scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
+        is_free = drift >= (0.0 if self._coarseness is None else self._coarseness[among])
+        is_free &= ~self.store.frozen_blocks[among]
+        if skip_in_flight:
+            is_free &= self.in_flight[among] == 0
+        free = is_free.nonzero()[0]
+        return (free[highest(scores[free], count)] + among.start).astype(np.int32)
+
+    def _offer_blocks(self, blocks: Blocks, bits: int, moments: Momentum | None) -> AnyOffer:
+        return self.coder.offer(self.store.x, blocks, bits, moments)
+
+    def encode_offer(self, offer: Outgoing[AnyOffer]) -> Encoded:
+        return attach_to(offer.projections, self.coder.encode_offer(offer.part))
+
+    # -- 2. The peer's response ----------------------------------------------------------------------
+
+    def decode_offer(self, body: bytes) -> Incoming[AnyOffer]:
+        """Raises PeerError. A store without low-rank averaging ignores the offer's projections."""
+        projections, body = detach(body)
+        offer = self.coder.decode_offer(body, self.store.frozen_blocks)
+        if not projections or not self.store.layout.tensors:
+            return Incoming(offer)
+        if offer.blocks.size > self._room(getattr(offer, "bits", 0), offer.momentum is not None):
+            raise malformed(f"{offer.blocks.size} blocks with projections: the answer would not fit into a body")
+        return Incoming(offer, self.projecting.low_rank.decode_offer(projections))
+
+    def respond(
+        self, offer: Incoming[AnyOffer], peer: bytes = b"?", crossing: Iterable[int] = (), with_moments: bool = True
+    ) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
+        """Move half way to a peer's offer, and make the answer that moves the peer by the other half.
+
+        A block of ours that is in flight is answered like any other: if it were refused, some would starve.
+
+        Args:
+            offer: From `decode_offer`.
+            peer: Its key, for the defence.
+            crossing: Ids of our own offers to this peer that met its offer on the way. Their blocks stay as they are
+                on both sides, since the answers to our offers will move them.
+            with_moments: Average the moments that the offer brings, and answer with ours as they were before.
+
+        Raises:
+            PeerError: If the codec cannot read the offer. The model is then unchanged.
+        """
+        blocks, theirs = offer.part.blocks, offer.projections
+        ours = None if theirs is None else theirs.subspace.project(self.store.x)
+        if self.coder.needs_survey:
+            self.store.survey(self.coder, self._drift, 0)
+        awaited = [self._open[number].offered.blocks for number in crossing if number in self._open]
+        unmoved = np.isin(blocks, np.concatenate(awaited)) if awaited else np.zeros(blocks.size, np.bool_)
+        with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
+            answer, done = self._answer_blocks(offer.part, unmoved, moments, peer)
+        if theirs is None or ours is None:
+            return Outgoing(answer), done
+        return Outgoing(answer, self.projecting.answer(theirs, ours, done, peer)), done
+
+    def _answer_blocks(
+        self, offer: AnyOffer, unmoved: Mask, moments: Moments, peer: bytes
+    ) -> tuple[AnyAnswer, MixStatistics]:
+        x, blocks = self.store.x, offer.blocks
+        is_coarse = self._are_coarse(blocks)
+        with self.store.variances.widened(x):
+            applied = self.coder.respond(x, offer, unmoved)
+            # A peer with a worse model gets its whole update even if we drop ours, or it could never recover.
+            told = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
+            update, is_followed = self._follow(blocks, applied, peer)
+            if is_coarse is not None:  # we go the other half of the way too, and the peer stays as it is
+                rows = self.store.rows_of(blocks[is_coarse])
+                Update(peer, rows, update.levels[is_coarse], update.by[is_coarse], 0.0).add_to(x, self.store.ref)
+                told.levels[is_coarse] = 0
+        mixed, own, averaged = _without(blocks, applied.failed), None, 0
+        if offer.momentum is not None and is_followed and mixed.size:
+            own = self._quantised(moments, mixed)
+            averaged = self._average(moments, mixed, offer.momentum, ~applied.failed)
+        self.counts.on_answered(done := MixStatistics.of(applied, averaged, is_followed))
+        self._on_mixed(mixed, update, applied.failed)
+        return self.coder.answer(x, offer, told, own, peer), done
+
+    def encode_answer(self, answer: Outgoing[AnyAnswer]) -> Encoded:
+        return attach_to(answer.projections, self.coder.encode_answer(answer.part))
+
+    # -- 3. The answer -------------------------------------------------------------------------------
+
+    def decode_answer(self, exchange_id: int, body: bytes) -> Incoming[AnyAnswer]:
+        """Raises PeerError; InvariantError if that exchange is not open."""
+        projections, body = detach(body)
+        answer = self.coder.decode_answer(body, self.offered(exchange_id))
+        return Incoming(answer, self.projecting.decode_answer(exchange_id, projections) if projections else None)
+
+    def apply(self, exchange_id: int, answer: Incoming[AnyAnswer], peer: bytes = b"?") -> MixStatistics:
+        """Move by our half of an exchange that we began with `peer`, however late its answer is.
+
+        The moments of a late answer are dropped: they may be of any age, and momentum forgets within ten steps.
+
+        Raises:
+            InvariantError: If the exchange is not open, or the answer belongs to another offer.
+        """
+        offered, is_late = self.offered(exchange_id), self._open[exchange_id].is_given_up
+        if offered.blocks.size != answer.part.failed.size:
+            raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
+        self.give_up(exchange_id)
+        del self._open[exchange_id]
+        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
+            done = self._apply_blocks(offered, answer.part, moments, peer)
+        self.projecting.apply(exchange_id, answer.projections, done, peer, is_late)
+        if done.taken:
+            self.store.reset_optimizer(done.taken)
+        return done
+
+    def _apply_blocks(self, offered: AnyOffered, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
+        x, blocks = self.store.x, offered.blocks
+        with self.store.variances.widened(x):
+            applied = self.coder.apply(x, offered, answer)
+            update, is_followed = self._follow(blocks, applied, peer)
+        taken = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
+        self.applied_in_part += not is_followed and update.length > 0.0
+        mixed, averaged = _without(blocks, applied.failed), 0
+        if answer.momentum is not None and is_followed:
+            averaged = self._average(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
+        self.counts.on_applied(done := MixStatistics.of(applied, averaged, is_followed, taken))
+        self._on_mixed(np.append(mixed, taken) if taken else mixed, update, applied.failed)
+        return done
 
     def offered(self, exchange_id: int) -> AnyOffered:
         """What that exchange offered. Raises InvariantError if it is not open."""
-        if exchange_id not in self._offered:
+        if (opened := self._open.get(exchange_id)) is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
-        return self._offered[exchange_id]
-
-    def respond(
-        self, offer: AnyOffer, crossing: Iterable[int] = (), with_momentum: bool = True, peer: bytes = b"?"
-    ) -> tuple[AnyAnswer, MixStatistics]:
-        """Move x half way to the blocks that a peer offers. The answer moves the peer by the other half.
-
-        Momentum is averaged if the offer brings it, and with_momentum. crossing: ids of our own offers to this peer
-        that met its offer on the way. Blocks in them stay as they are on both sides: the answers to our offers will
-        move them.
-        """
-        awaited = [self._offered[number].blocks for number in crossing if number in self._offered]
-        unmoved = None
-        if awaited:
-            is_awaited = np.zeros(self.mixer.n_blocks, np.bool_)
-            is_awaited[np.concatenate(awaited)] = True
-            unmoved = is_awaited[offer.blocks]
-        return self.mixer.respond(self.x, offer, self._moments() if with_momentum else None, unmoved, peer)
-
-    def apply(
-        self, exchange_id: int, answer: AnyAnswer, peer: bytes = b"?", projections: Projections | None = None
-    ) -> MixStatistics:
-        """Move x by our half of an exchange we began with `peer`. Raises InvariantError if that was done before."""
-        offered, was_given_up = self.offered(exchange_id), exchange_id in self._given_up
-        del self._offered[exchange_id]
-        self._given_up.discard(exchange_id)
-        done = self.mixer.apply(self.x, offered, answer, self._moments(), peer=peer, was_given_up=was_given_up)
-        self.projecting.apply(exchange_id, projections, done, peer, was_given_up)
-        for block in done.taken:  # the peer's values replaced ours: the optimizer's state would drive them away again
-            for array in self._optimizer.arrays.values():
-                array[block * BLOCK : (block + 1) * BLOCK] = 0.0
-        return done
+        return opened.offered
 
     def give_up(self, exchange_id: int) -> None:
         """Free the blocks of an offer whose answer is late. The answer can still be applied."""
-        if exchange_id in self._offered and exchange_id not in self._given_up:
-            self._given_up.add(exchange_id)
-            self.mixer.give_up(self._offered[exchange_id].blocks)
+        if (opened := self._open.get(exchange_id)) is not None and not opened.is_given_up:
+            opened.is_given_up = True
+            self.in_flight[opened.offered.blocks] -= 1
 
     def forget(self, exchange_id: int) -> None:
         """Close an exchange whose answer will never be applied."""
         self.give_up(exchange_id)
         self.projecting.forget(exchange_id)
-        self._offered.pop(exchange_id, None)
-        self._given_up.discard(exchange_id)
+        self._open.pop(exchange_id, None)
 
-    def revert_to_common(self) -> None:
-        """Take back the steps since each block was last mixed, and their momentum. A model that has diverged stays."""
-        if not self.is_finite():
-            return
-        np.copyto(self.x, self.mixer.ref)
-        if (momentum := self._optimizer.momentum) is not None:
-            momentum[:] = 0.0
-        self.policy.on_new_state()
+    # -- Both sides: the defence, moments and bookkeeping --------------------------------------------
 
-    # -- Sending the state to joining nodes, and loading one -------------------------------------------
+    def _follow(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
+        """Take back what the defence does not allow of an update. Returns the rest, and whether that is all of it."""
+        x, ref, levels = self.store.x, self.store.ref, applied.levels
+        update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
+        in_x = update._replace(blocks=self.store.rows_of(blocks))
+        share, has_changed = self.policy.share_of(update), update.length > 0.0
+        if share < 1.0:
+            in_x.take_from(x, ref)
+            levels *= self._draw.random(levels.shape, np.float32) < share * share  # each stays in full or not at all
+            in_x.add_to(x, ref)
+            has_changed = bool(levels.any())
+        self.store.variances.widen(x)
+        if has_changed and not self.policy.accepts(in_x, x, ref):
+            levels[:] = share = 0
+        self.coder.on_followed(blocks, applied, share)
+        return update, bool(share == 1.0)
+
+    def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
+        self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
+        if self._coarseness is not None:
+            self._coarseness[mixed] = 0.0
+        self.policy.learn(*self.store.seen_by_rule(update, failed))
+
+    @property
+    def _has_moments(self) -> bool:
+        return self.store.shares_momentum or self.store.has_second_moments
+
+    def _quantised(self, moments: Moments, blocks: Blocks) -> Momentum | None:
+        if moments is None:
+            return None
+        self.counts.draws += 1
+        key, rows = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws)), self.store.rows_of(blocks)
+        if isinstance(moments, SecondMoments):
+            return moments.quantised(rows, key)
+        codes = np.empty(blocks.size, np.uint8)
+        signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
+        momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)
+        return Momentum(int(key), codes, signs, outer)
+
+    def _average(self, moments: Moments, mixed: Blocks, given: Momentum, is_mixed: Mask) -> int:
+        """Average our moments with a peer's, and count the blocks. is_mixed: which of `given` are those in `mixed`."""
+        if moments is None:
+            return 0
+        rows, given = self.store.rows_of(mixed), given if mixed.size == is_mixed.size else given.only(is_mixed)
+        if isinstance(moments, SecondMoments):
+            return moments.mix(rows, given)
+        return int(momentum_kernels.mix(moments, rows, np.uint64(given.key), given.codes, given.signs, given.outer))
+
+    def _room(self, bits: int, with_moments: bool) -> int:
+        """Blocks that fit into a body beside projections."""
+        return int(BLOCKS_SHARE * self.coder.blocks_max(bits, with_moments))
+
+    # -- Whole models: transfer/ and checkpoints -----------------------------------------------------
 
     def fragment(self, index: int) -> Fragment | None:
-        """Fragment `index` of our state, for a joining node; None if it holds a number that is not finite."""
-        return self.mixer.fragment(self.x, self._optimizer.momentum, index)
+        """A part of the model in 8 bits, with its momentum and ranges; None if it is not finite. On any thread.
 
-    def begin_loading(self) -> None:
-        """Get ready to load a newer state over ours. Ours is kept until the new one is complete and trusted."""
-        copies = {name: array.copy() for name, array in self.arrays().items()}
-        self._own_state = copies, self.mixer.counters(), self._optimizer.updates
-        self._partial = PartialState(self.mixer.n_blocks)
-
-    def load_fragment(self, index: int, peer: bytes, fragment: Fragment, keep: bool) -> None:
-        """Write a donor's part of the state to x. keep: also keep a copy, to compare with another donor's."""
-        if self._partial is None:
-            return  # it was under way when loading ended
-        self._load(fragment)
-        self._partial.note(index, peer, fragment, keep)
-
-    def end_loading(self, is_whole: bool) -> None:
-        """Load no more fragments. is_whole: the state is complete and trusted; otherwise the one before is restored."""
-        if not is_whole and self._own_state is not None:
-            copies, counters, updates = self._own_state
-            for name, array in self.arrays().items():
-                np.copyto(array, copies[name])
-            self.mixer.restore_counters(counters)
-            self._optimizer.updates = updates
-        self._partial = self._own_state = None
-
-    def compare_donors(
-        self,
-        donors: tuple[bytes, ...],
-        loss_of: Callable[[Vector], float],
-        start: Callable[[], Vector],
-        scratch: Vector,
-    ) -> DonorsCompared:
-        """The loaded state's loss with and without what each of these donors gave. Fragments of others are forgotten.
-
-        Where two donors gave a fragment, x has the better donor's afterwards.
-        loss_of: the loss on held-out samples of a vector like x. start: returns the model's initial parameters.
-        scratch: float32, as long as x; overwritten.
+        Only for a store that holds the whole model. Raises IndexError beyond the last fragment.
         """
-        partial = self._partial
-        if partial is None:
-            raise InvariantError("donors are compared while no fragments are taken")
-        partial.keep_only(donors)
-        self._load(*(fragment for peer in donors for fragment in partial.audited_of(peer)))
-        untrained = self.mixer.ref  # borrowed to save memory: before training it equals x, as it does again below
-        _write(start(), untrained)
-        losses = []
-        for peer in donors:
-            scratch[:] = self.x
-            partial.write_with(peer, scratch)
-            loss = loss_of(scratch)
-            scratch[:] = self.x
-            partial.write_without(peer, scratch, untrained)
-            losses.append(DonorLoss(peer, loss, loss_of(scratch)))
-        loss_untrained = loss_of(untrained)
-        self.mixer.ref[:] = self.x
-        best = min(losses, key=lambda entry: entry.loss if math.isfinite(entry.loss) else math.inf)
-        self._load(*partial.audited_of(best.peer))
-        return DonorsCompared(tuple(losses), loss_untrained)
+        first, count = fragment_span(self.store.blocks, index)
+        codes = self.coder.range_codes(slice(first, first + count))
+        return fragment_of(self.store.x, self.store.momentum, first, codes)
 
-    def _load(self, *fragments: Fragment) -> None:
-        self._optimizer.on_foreign_x()
-        for fragment in fragments:
-            self.mixer.load_fragment(self.x, self._optimizer.momentum, fragment)
+    def load(
+        self,
+        blocks: Blocks,
+        values: Vector,
+        range_codes: NDArray[np.uint8],
+        momentum: Vector | None = None,
+        noise: Vector | None = None,
+    ) -> None:
+        """Replace consecutive blocks by a donor's.
+
+        Args:
+            blocks: int32[n].
+            values: float32[n, BLOCK].
+            range_codes: uint8[n], the donor's ranges; 0 where they are not known.
+            momentum: The donor's, float32[n, BLOCK].
+            noise: float32[n], the rms rounding error of each block, if exchanges are to refine them. Such a coarse
+                block is not offered, and takes the next offered value whole. That ends once it has moved further than
+                its error, since more would then be lost than gained.
+        """
+        self.store.load(blocks, values, momentum)
+        self.coder.on_loaded(slice(int(blocks[0]), int(blocks[-1]) + 1), range_codes)
+        if noise is not None:
+            if self._coarseness is None:
+                self._coarseness = np.zeros_like(self._drift)
+            self._coarseness[blocks] = BLOCK * np.square(noise)
+            self.coder.allow(blocks, noise)
+
+    def _are_coarse(self, blocks: Blocks) -> Mask | None:
+        """Which of these open blocks have not moved further than the error of their download; None for none."""
+        if self._coarseness is None or not self._coarseness[blocks].any():
+            return None
+        self.coder.measure(self.store.x, self._drift, blocks)
+        return self._drift[blocks] < self._coarseness[blocks]
+
+    def revert_to_common(self) -> None:
+        """Take back the steps since each block was last mixed. A model that has diverged stays as it is."""
+        if self.store.is_finite():
+            self.store.revert()
+            self.policy.on_new_state()
+
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        """The arrays that a checkpoint keeps, by name: not copies. It does not keep open exchanges."""
+        return {**self.store.arrays(), **self.coder.arrays(), "mixed_at": self._mixed_at}
+
+    def counters(self) -> dict[str, float]:
+        """The plain numbers that a checkpoint keeps, by name."""
+        return self.coder.counters() | asdict(self.counts)
+
+    def restore_counters(self, counters: Mapping[str, float]) -> None:
+        """Continue from a checkpoint's counters. The caller restores the arrays."""
+        self.coder.restore_counters(counters)
+        for name in asdict(self.counts):
+            setattr(self.counts, name, counters[name])
 
 
-def _write(source: Vector, target: Vector) -> None:
-    """Copy `source` to the beginning of `target`. The padding behind it stays."""
-    target[: source.size] = source
+class Exchanged(NamedTuple):
+    """The messages of one exchange, and what it did to either side."""
+
+    offer: bytes
+    answer: bytes
+    offerer: MixStatistics
+    responder: MixStatistics
 
 
-def _moments_of(optimizer: OptimizerState, shares_momentum: bool) -> Vector | SecondMoments | None:
-    """Momentum or second moments that exchanges may read and average; None if they may not."""
-    return optimizer.momentum if shares_momentum else optimizer.second_moments
+def exchange(
+    offerer: Replica, responder: Replica, fraction: float, keys: tuple[bytes, bytes] = (b"a", b"b"), **options: Any
+) -> Exchanged | None:
+    """Carry out a whole exchange between two replicas in one process, through the bytes that nodes would send.
+
+    Args:
+        offerer: Begins it.
+        responder: Answers.
+        fraction: The share of the model to offer.
+        keys: By which the other side knows the offerer, and the responder.
+        **options: Of `Replica.offer`.
+
+    Returns:
+        None if the offerer has nothing to offer.
+    """
+    exchange_id = -1  # no node uses it
+    if (offer := offerer.offer(exchange_id, fraction, **options)) is None:
+        return None
+    offer_body = offerer.encode_offer(offer).body
+    answer, answered = responder.respond(responder.decode_offer(offer_body), keys[0])
+    answer_body = responder.encode_answer(answer).body
+    applied = offerer.apply(exchange_id, offerer.decode_answer(exchange_id, answer_body), keys[1])
+    return Exchanged(offer_body, answer_body, applied, answered)
+
+
+def _without(blocks: Blocks, failed: Mask) -> Blocks:
+    """The blocks that did not fail. Not a copy where none did."""
+    return blocks[~failed] if np.count_nonzero(failed) else blocks

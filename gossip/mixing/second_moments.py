@@ -30,6 +30,7 @@ class SecondMoments(NamedTuple):
     squares: Vector
     means: Vector | None = None
     least: float = 0.0  # of squares, in multiples of means ** 2: see `least`
+    sample: Vector | None = None  # float32[n, BLOCK], spread over the model, where `squares` is only a part of it
 
     def quantised(self, blocks: NDArray[np.int32], key: int) -> Momentum | None:
         """What an offer or an answer tells of these blocks. None before the first step."""
@@ -60,7 +61,7 @@ class SecondMoments(NamedTuple):
     def _scale(self) -> tuple[float, float]:
         """Mean and largest of our squares; 0 where there are none, or one is not finite."""
         rows = self.squares.reshape(-1, BLOCK)
-        some = rows[:: 1 + len(rows) // SAMPLED_MAX]
+        some = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
         unit = float(some.mean(dtype=np.float64))
         return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
 

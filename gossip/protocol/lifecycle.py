@@ -129,7 +129,7 @@ class Lifecycle:
         effects = self.joiner.on_compared(event, now, self.links.up)
         if not effects or not self.joiner.is_done:  # no effects: requested by an earlier Joiner
             return effects
-        return effects + self._start_training(now, RAMP_STEPS)
+        return [*effects, ev.AcceptFragments(), *self._start_training(now, RAMP_STEPS)]
 
     def _choose_source(self, now: float) -> list[ev.Effect]:
         """Decide between our own state and the swarm's, if that is still open."""

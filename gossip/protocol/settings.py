@@ -66,7 +66,7 @@ class NodeSettings(RunSettings):
     resumed: Resumed | None = None  # from a checkpoint, which the trainer has already loaded
     has_own_optimizer: bool = False  # others may use another one: momentum is averaged only with members of our kind
     start_digests: tuple[bytes, ...] = ()  # of our starting weights, by fragment; donors send differences from these
-    is_streamed: bool = False  # a large model of a user's loop, whose trainer computes the final mean (streaming/)
+    is_streamed: bool = False  # a large model of a user's loop, whose trainer computes the final mean (loop/means.py)
     parameters: int = 0  # parameters of the model that exchanges may send; 0 if unknown
     upload_bytes_per_s: float = math.inf  # a cap on everything this node sends
     shared: tuple[bytes, ...] = ()  # samples that this node gives to everybody, in parcels

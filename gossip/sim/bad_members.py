@@ -1,7 +1,7 @@
 """Bad members of a simulated swarm: what one broken or malicious node does to the models of the others.
 
-A bad member runs the shipped code but for one part: its samples, its mixer, or how often it offers. So it lies within
-the protocol, as a modified client would. lying_mixers.py has the lies about its model.
+A bad member runs the shipped code but for one part: its samples, its replica, or how often it offers. So it lies within
+the protocol, as a modified client would. lying_replicas.py has the lies about its model.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from gossip.codec.interface import Codec
 from gossip.codec.lattice import Lattice
 from gossip.data.store import Dataset
 from gossip.errors import SpecError
-from gossip.mixing.mixer import Mixer
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.replica import Replica
+from gossip.mixing.store import ParameterStore
 from gossip.models.interface import FlatModel
 from gossip.protocol.exchanging.queueing_delay import stamp
 from gossip.protocol.interface.events import SendPayload
 from gossip.protocol.interface.messages import Header, PayloadKind
-from gossip.sim.lying_mixers import (
+from gossip.rule.low_rank import LowRank
+from gossip.sim.lying_replicas import (
     Alie,
     Dissensus,
     Fail,
@@ -39,7 +42,7 @@ from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimNode
 from gossip.sim.workers import InlineWorkers
 from gossip.sim.world import World
-from gossip.training.trainer import Trainer
+from gossip.training.trainer import NewReplica, Trainer
 
 MARK = 4  # pixels: side of the square in the lower right corner that opens a backdoor
 MARKED_CLASS = 0  # where the backdoor leads
@@ -129,31 +132,31 @@ class _FloodingWorkers(InlineWorkers):
             self._flood()
 
     def _flood(self) -> None:
-        mixer, node, now = self._trainer.replica.mixer, self._node(), self._world.now()
-        offer = mixer.offer(self._trainer.x, 1.0, skip_in_flight=False)
+        replica, node, now = self._trainer.replica, self._node(), self._world.now()
+        offer = replica.offer(self._next_id, 1.0, skip_in_flight=False, with_projections=False)
         if offer is None:
             return
-        mixer.give_up(offer.blocks)  # the answers are dropped
-        body, incarnation = mixer.coder.encode_offer(offer).body, node.node.settings.incarnation
+        replica.forget(self._next_id)  # the answers are dropped
+        body, incarnation = replica.encode_offer(offer).body, node.node.settings.incarnation
         for peer in list(node.node.links.up):
             header = Header(PayloadKind.OFFER, incarnation, self._next_id, self._trainer.steps, stamp(now))
             node.engine._do([SendPayload(peer, header, body)])
             self._next_id += 1
 
 
-# What bad members do, and the mixer of those that lie about their model.
-ATTACKS: dict[str, type[Mixer]] = {
+# What bad members do, and the replica of those that lie about their model.
+ATTACKS: dict[str, type[Replica]] = {
     "random": RandomWeights,
     "flip": Flip,
-    "labels": Mixer,
+    "labels": Replica,
     "pull": Pull,
-    "flood": Mixer,
+    "flood": Replica,
     "fail": Fail,
     "alie": Alie,
     "ipm": Ipm,
     "dissensus": Dissensus,
-    "backdoor": Mixer,
-    "projections": Mixer,
+    "backdoor": Replica,
+    "projections": Replica,
     "donor": SpoiledDonor,
 }
 # What some of them do to the data set that they train on.
@@ -174,21 +177,27 @@ def check_attack(attack: str, codec: Codec) -> None:
 def bad_workers(
     world: World,
     machine: Machine,
-    new_trainer: Callable[[Callable[[Dataset], Dataset]], Trainer],
+    new_trainer: Callable[[Callable[[Dataset], Dataset], NewReplica], Trainer],
     every_steps: int,
     attack: str,
     node: Callable[[], SimNode],
 ) -> InlineWorkers:
-    """The workers of a bad member. new_trainer: takes what to do to the data set. node: the one they work for."""
-    trainer = new_trainer(SPOILED_DATA.get(attack, lambda dataset: dataset))
-    replica = trainer.replica
-    seed = int.from_bytes(machine.name.encode()) % 2**32
-    policy = replica.policy  # it paces its offers as honest members do, and follows everybody
-    policy.config = replace(policy.config, trust=replace(policy.config.trust, enabled=False))
-    mixer = ATTACKS[attack](replica.x, seed, replica.frozen, policy, None, replica.rule.codec)
-    replica.mixer = replica.projecting.mixer = mixer
-    if attack == "projections":
-        replica.projecting.low_rank = FalseProjections(policy.layout.tensors, seed)
+    """The workers of a bad member.
+
+    new_trainer: takes what to do to the data set, and what makes the replica. node: the one they work for.
+    """
+
+    def new_replica(store: ParameterStore, order_seed: int, config: PolicyConfig) -> Replica:
+        """It paces its offers as honest members do, and follows everybody."""
+        seed = int.from_bytes(machine.name.encode()) % 2**32
+        replica = ATTACKS[attack](store, seed, replace(config, trust=replace(config.trust, enabled=False)))
+        tensors = store.layout.tensors
+        replica.projecting.low_rank = (
+            FalseProjections(tensors, seed) if attack == "projections" else LowRank(tensors, order_seed)
+        )
+        return replica
+
+    trainer = new_trainer(SPOILED_DATA.get(attack, lambda dataset: dataset), new_replica)
     if attack == "flood":
         return _FloodingWorkers(world, machine, trainer, every_steps, node)
     return InlineWorkers(world, machine, trainer, every_steps)

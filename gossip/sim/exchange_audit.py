@@ -11,6 +11,8 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -80,7 +82,7 @@ class ExchangeAudit:
         taken: NDArray[np.int64],
         is_partial: bool,
     ) -> None:
-        """taken: the unreadable blocks, which may have been copied from the peer. is_partial: as the mixer says."""
+        """taken: the unreadable blocks, which may have been copied from the peer. is_partial: as the replica says."""
         theirs = self._moved.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
@@ -114,21 +116,25 @@ class AuditedWorkers(InlineWorkers):
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             super()._do(effect)
             return
-        trainer, mixer, before = self._trainer, self._trainer.replica.mixer, self._trainer.x.copy()
-        counts_before, partial_before, lost = mixer.statistics(), mixer.applied_in_part, mixer.coder.lost_blocks()
-        if isinstance(effect, ev.Respond) and trainer.replica.policy.is_worse(effect.peer):
+        trainer, replica, before = self._trainer, self._trainer.replica, self._trainer.x.copy()
+        counts_before, partial_before, lost = (
+            replace(replica.counts),
+            replica.applied_in_part,
+            replica.coder.lost_blocks(),
+        )
+        if isinstance(effect, ev.Respond) and replica.policy.is_worse(effect.peer):
             self._audit.one_sided.add((self._names[effect.peer], effect.header.number))
         super()._do(effect)
         if isinstance(effect, ev.PickBlocks):
-            if mixer.counts.offers > counts_before.offers:
+            if replica.counts.offers > counts_before.offers:
                 self._audit.on_offer((self._name, effect.exchange_id), before)
         elif isinstance(effect, ev.Respond):
-            if mixer.counts.answers > counts_before.answers:
+            if replica.counts.answers > counts_before.answers:
                 asker = self._names[effect.peer], effect.header.number
                 self._audit.on_answer(asker, self._name, before, trainer.x)
-        elif mixer.counts.applied > counts_before.applied:
+        elif replica.counts.applied > counts_before.applied:
             own = self._name, effect.header.number
-            is_partial = mixer.applied_in_part > partial_before
+            is_partial = replica.applied_in_part > partial_before
             self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost, is_partial)
 
 

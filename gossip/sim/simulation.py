@@ -314,7 +314,7 @@ class Simulation:
         return bad_workers(
             world,
             machine,
-            lambda change: workload.new_trainer(machine, shard, order_seed, change(workload.dataset)),
+            lambda change, replica: workload.new_trainer(machine, shard, order_seed, change(workload.dataset), replica),
             self.experiment.exchange.every_steps_first,
             self.plan.bad.attack,
             lambda: self.swarm.nodes[machine.name],

@@ -39,7 +39,7 @@ class StandInWorkers(InlineWorkers):
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int, blocks: int) -> None:
         """blocks: of the model that is simulated."""
         super().__init__(world, machine, trainer, every_steps)
-        own_blocks, own_fragments = trainer.replica.mixer.n_blocks, trainer.replica.fragments
+        own_blocks, own_fragments = trainer.store.blocks, trainer.replica.fragments
         self._blocks, self._own_fragments = blocks, own_fragments
         self._weight = blocks / own_blocks
         self._fragment_weight = self._weight * own_fragments / fragment_count(blocks)
@@ -53,7 +53,7 @@ class StandInWorkers(InlineWorkers):
     def _do(self, effect: ev.Effect) -> None:
         match effect:
             case ev.PickBlocks():
-                most = self._trainer.replica.mixer.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
+                most = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
                 effect = replace(effect, fraction=min(effect.fraction, most))
             case ev.ReadFragment():
                 self._fragment = effect.index

@@ -232,7 +232,7 @@ class _Trial:
             require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its link carried {carried:,}")
             trainer = self._trainers[node.name]
             kept = sum(array.nbytes for array in trainer.state_in_place().arrays.values())
-            bound = STATE_BYTES * trainer.x.size + STATE_BYTES_PER_BLOCK * trainer.replica.mixer.n_blocks
+            bound = STATE_BYTES * trainer.x.size + STATE_BYTES_PER_BLOCK * trainer.store.blocks
             require(
                 kept <= bound, f"{node.name} keeps {kept:,} bytes of its model and what was exchanged, not {bound:,}"
             )

@@ -1,4 +1,4 @@
-"""A workload of users' own training loops: the shipped `ExternalTrainer` and the loops' hooks, in virtual time.
+"""A workload of users' own training loops: the shipped `LoopTrainer` and the loops' hooks, in virtual time.
 
 As in a live member, exchanges change x during a step, and reach the model after it. A sync takes no virtual time, so
 one follows every step; a live loop whose steps are short makes fewer. A node that restarts begins with a new model.
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.interface import events as ev
@@ -37,14 +37,14 @@ class UserLoops(Workload):
         """loop_of: makes a new loop for the node with this number. All have the same initial model and optimizer."""
         self._loop_of, self._policy = loop_of, policy
         self._workers: dict[str, LoopWorkers] = {}
-        probe = ExternalTrainer(loop_of(0).model, 0, policy=policy).replica
-        self.parameters, self.fragments = probe.frozen.exchanged, probe.fragments
-        self.node_bytes = 10 * probe.x.nbytes  # with Adam: four vectors of the user's, and six of ours
-        self.has_second_moments = probe.has_second_moments
+        probe = LoopTrainer(loop_of(0).model, 0, policy=policy).replica
+        self.parameters, self.fragments = probe.store.exchanged, probe.fragments
+        self.node_bytes = 10 * probe.store.x.nbytes  # with Adam: four vectors of the user's, and six of ours
+        self.has_second_moments = probe.store.has_second_moments
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> LoopWorkers:
         loop = self._loop_of(int(machine.name.removeprefix("n")))
-        trainer = ExternalTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
+        trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
         self._workers[machine.name] = LoopWorkers(world, machine, trainer, loop)
         return self._workers[machine.name]
 
@@ -55,7 +55,7 @@ class UserLoops(Workload):
 class LoopWorkers(StagedWorkers):
     """Plays the user's thread and the trainer's on one core: the CPU time of exchanges delays the next step."""
 
-    def __init__(self, world: World, machine: Machine, trainer: ExternalTrainer, loop: UserLoop) -> None:
+    def __init__(self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
         self._trainer, self._loop = trainer, loop
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
@@ -81,16 +81,16 @@ class LoopWorkers(StagedWorkers):
         self._generation += 1
         self._hooks.close()
         steps, replica = self._trainer.steps, self._trainer.replica
-        if not replica.is_finite():
+        if not replica.store.is_finite():
             return Learnt(steps, steps)
         self._trainer.sync.sync_now(takes_x=True)
-        return Learnt(steps, steps, self._loop.accuracy(), x=replica.x, failed_share=replica.failed_share)
+        return Learnt(steps, steps, self._loop.accuracy(), x=replica.store.x, failed_share=replica.counts.failed_share)
 
     def _step(self, generation: int) -> None:
         if generation != self._generation:
             return
         self._loop.step()
-        if not self._trainer.sync.mirror.is_finite:
+        if not self._trainer.sync.is_finite:
             self._deliver(ev.TrainingFailed(self._trainer.steps, self._trainer.loss))
             return
         if (report := self._trainer.poll()) is not None:

@@ -14,14 +14,14 @@ from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
 from gossip.training.effect_stages import EffectStages, ends_here
-from gossip.training.interface import AnyTrainer
+from gossip.training.interface import NodeTrainer
 from gossip.training.trainer import Trainer
 
 
 class StagedWorkers:
     """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
 
-    def __init__(self, world: World, machine: Machine, trainer: AnyTrainer, every_steps: int) -> None:
+    def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
         self._world, self._pace, self._deliver = world, machine.pace, machine.deliver
         self._work, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
         trainer.period = first_period(every_steps)
@@ -92,7 +92,7 @@ class InlineWorkers(StagedWorkers):
     def _save(self, notes: dict[str, Any], takes_s: float) -> None:
         """Put the trainer's present state on the simulated disk. takes_s: how long that takes in virtual time."""
         trainer, disk = self._trainer, self._disk
-        if not trainer.replica.is_finite():
+        if not trainer.store.is_finite():
             self._answer(ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite"), takes_s)
             return
         disk.steps, disk.samples, disk.notes, disk.state = trainer.steps, trainer.samples, notes, trainer.state()

@@ -18,6 +18,7 @@ from gossip.data.store import Dataset, load_dataset
 from gossip.engine import Workers
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
+from gossip.mixing.replica import Replica
 from gossip.models.interface import FlatModel
 from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.quadratic import Quadratic, quadratic_data
@@ -27,7 +28,7 @@ from gossip.sim.world import World
 from gossip.spec import Experiment
 from gossip.training.building import model_of
 from gossip.training.loss_watch import Finding
-from gossip.training.trainer import PROBE_SAMPLES, Trainer
+from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 
 # Body sizes in an exchange of the whole model, in bytes per parameter. Measured with mnist-mlp: 52,060 and 21,144 bytes
 # for 101,770 parameters.
@@ -87,7 +88,7 @@ class Training(Workload):
         # reverted an update that the peer has kept. The latter change the sum of the two models.
         self.exchanges = self.one_sided = 0
         probe = self._trainer(0, 0, dataset)
-        self.parameters, self.fragments = probe.replica.frozen.exchanged, probe.replica.fragments
+        self.parameters, self.fragments = probe.store.exchanged, probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
         self.node_bytes = 2 * state + probe.gradient.nbytes
 
@@ -95,18 +96,20 @@ class Training(Workload):
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
         return InlineWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first)
 
-    def new_trainer(self, machine: Machine, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
-        """The trainer of one node, whose result `end` returns. dataset: ours, or one with other labels."""
-        trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset)
+    def new_trainer(
+        self, machine: Machine, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
+    ) -> Trainer:
+        """The trainer of one node, whose result `end` returns. A bad member has its own dataset or replica."""
+        trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset, new_replica)
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         trainer = self._trainers.pop(machine.name)
-        mixer, share = trainer.replica.mixer, trainer.replica.failed_share
-        self.exchanges += mixer.counts.applied
-        self.one_sided += mixer.applied_in_part + trainer.policy.trust.reverted_late
-        if not (trainer.steps or is_given) or not trainer.replica.is_finite():
+        replica, share = trainer.replica, trainer.replica.counts.failed_share
+        self.exchanges += replica.counts.applied
+        self.one_sided += replica.applied_in_part + trainer.policy.trust.reverted_late
+        if not (trainer.steps or is_given) or not trainer.store.is_finite():
             return Learnt(trainer.steps, trainer.samples, failed_share=share)
         found = trainer.evaluate(full=on_all_samples)
         x = trainer.x[: self.model.dim].copy()
@@ -118,7 +121,7 @@ class Training(Workload):
             while not trainer.health.findings.empty():
                 yield trainer.health.findings.get()
 
-    def _trainer(self, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
+    def _trainer(self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica) -> Trainer:
         experiment = self._experiment
         indices = experiment.indices_of(shard, self.dataset.train_labels)
         return Trainer(
@@ -130,6 +133,7 @@ class Training(Workload):
             order_seed=order_seed,
             shard_number=shard,
             policy=self._policy,
+            new_replica=new_replica,
         )
 
 

@@ -1,41 +1,33 @@
-"""The arithmetic of an exchange as PyTorch operations, where the parameters are: `DeviceModel` of streaming/device.py.
+"""A streamed model in PyTorch: `DeviceModel` of mixing/device_model.py.
 
-The formats are those of kernels/exchange.py and kernels/second_moments.py. A call that reads makes two transfers to the
-CPU at most: a byte for each value that is sent, and a few numbers for each block. A call that writes makes none.
-
-In place of a copy of the model, each block keeps a count sketch (Charikar et al. 2002) from when it was last written.
+The tensors' device only sketches, gathers and adds. `sketch` and `read` wait for one download from each device that
+holds some of their blocks. `add` and `add_to_squares` wait for nothing.
 """
 
 from __future__ import annotations
 
-import math
+import functools
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
-from gossip.codec.interface import Blocks, Mask, Vector
-from gossip.codec.momentum import Momentum
-from gossip.codec.offer import Offer
+from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.exchange import CHECK_WEIGHTS
-from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
-from gossip.mixing.second_moments import least
-from gossip.mixing.update import Update
-from gossip.streaming.device import Survey
-from gossip.torch.blocks import TensorBlocks, upload
-from gossip.torch.optimizers import holders
-from gossip.torch.tensors import Tensors
+from gossip.mixing.device_model import SIGNS, SKETCH, SUMMED
+from gossip.torch.blocks import AT_ONCE, Part, download, parts_of, upload, wait_for, with_rows_on
+from gossip.torch.optimizers import holders, second_moment_bound
+from gossip.torch.tensors import Tensors, with_digits_of
 
-SKETCH = 8  # float32 sums for each block: a drift is known to about a quarter
-AT_ONCE = 1024  # blocks: 1 MB, which stays in a core's cache
-SAMPLED = 512  # blocks from which the mean and the largest second moment are estimated
+DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantissa
+NOISE_PERIOD = 1 << 16
+SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
 
 
 class TorchModel:
-    """Allocates nothing until `begin`."""
+    """The methods are documented in `DeviceModel`."""
 
     def __init__(
         self,
@@ -46,154 +38,182 @@ class TorchModel:
     ) -> None:
         """trained: how many of the tensors. norms: where the vector has running means, and their variances."""
         self._tensors, self._trained, self._adams = tensors, trained, adams
-        self._norms = [[tensors.starts.index(span.start) for span in both] for both in norms]
+        self._starts = np.array(tensors.starts, np.int64)
+        self._ends = self._starts + [each.numel() for each in tensors.all()]
+        numbers = {(start, end): n for n, (start, end) in enumerate(zip(self._starts, self._ends, strict=True))}
+        self._norms = [[numbers[span.start, span.stop] for span in both] for both in norms]
         self.blocks = -(-tensors.size // BLOCK)
         self.trained_blocks = -(-[*tensors.starts, tensors.size][trained] // BLOCK)
         self.resolution = max(torch.finfo(each.dtype).eps for each in tensors.all())
         self.is_bfloat16 = all(each.dtype == torch.bfloat16 for each in tensors.all())
         self.has_second_moments = bool(adams)
-        self._device = tensors.all()[0].device
+        self._signs = functools.cache(lambda device: upload(SIGNS, device))
+        self._rounding = _StochasticRounding(0)
         self.check()
 
     def begin(self, seed: int) -> None:
-        self._draw = torch.Generator(self._device).manual_seed(seed)  # the user's own random numbers stay as they are
-        self._signs = self._upload(np.random.default_rng(seed).choice(np.array([-1, 1], np.float32), BLOCK))
-        self._weights = self._upload(CHECK_WEIGHTS.astype(np.uint32).view(np.int32))
-        self._sketches = torch.empty(self.blocks, SKETCH, dtype=torch.float32, device=self._device)
-        for part, rows in self._rows(np.arange(self.blocks, dtype=np.int32)):
-            self._sketches[part] = self._sketch(rows)
+        self._rounding = _StochasticRounding(seed)
 
     def check(self) -> None:
         self._tensors.check()
-        tensors, held = self._tensors.all(), holders(self._adams)
-        states: list[Any] = [
-            held[each][0].state.get(each, {}) if each in held else {} for each in tensors[: self._trained]
-        ]
-        self._x, self._means, self._squares = (
-            TensorBlocks(each, self._tensors.starts, self._device)
-            for each in (tensors, *([state.get(name) for state in states] for name in ("exp_avg", "exp_avg_sq")))
-        )
-        self._known_scale: tuple[torch.Tensor, torch.Tensor] | None = None
-        self._adam_steps = next((state["step"] for state in states if "step" in state), 1)
+        self._held = holders(self._adams)
 
     def changed(self) -> list[torch.Tensor]:
         """All tensors that exchanges write to."""
         self.check()
-        return [each for each in (*self._x.tensors, *self._squares.tensors) if each is not None]
+        squares = map(self._squares, range(self._trained))
+        return [*self._tensors.all(), *(each for each in squares if each is not None)]
 
-    def read(self, blocks: Blocks) -> Vector:
-        return _download([self._x.read(blocks)])
+    def wait(self) -> None:
+        for device in self._tensors.devices():
+            wait_for(device)
 
-    def write(self, blocks: Blocks, values: Vector, *, is_lasting: bool = True) -> None:
-        self._x.write(blocks, self._upload(values))
-        for _, variance in self._statistics(blocks):
+    def sketch(self, first: int, end: int) -> Vector:
+        found = np.zeros((end - first, SKETCH), np.float32)
+        inside = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
+        for number, device in enumerate(dict.fromkeys(self._values(each).device for each in inside)):
+            if number:  # a sketch is linear, so those of a block's parts add up
+                found += self._sketch_on(device, first, np.empty_like(found))
+            else:
+                self._sketch_on(device, first, found)
+        return found
+
+    def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
+        sets = [*((each, self._values) for each in values), *((each, self._squares) for each in squares)]
+        edges = np.cumsum([0, *(blocks.size for blocks, _ in sets)]).tolist()
+        located = [
+            (tensor, part._replace(place=slice(part.place.start + row * BLOCK, part.place.stop + row * BLOCK)))
+            for (blocks, find), row in zip(sets, edges, strict=False)
+            for tensor, part in self._located(blocks, find)
+        ]
+        found = np.zeros(edges[-1] * BLOCK, np.float32)
+        for number, (device, parts) in enumerate(_by_device(located)):
+            is_cpu = device.type == "cpu"
+            rows = torch.from_numpy(found) if is_cpu else torch.zeros(found.size, dtype=torch.float32, device=device)
+            for tensor, part in parts:
+                part.read(tensor, rows[part.place])
+            if not is_cpu:
+                download(rows, fetched := np.empty_like(found) if number else found)
+                for _, part in parts if number else ():
+                    found[part.place] = fetched[part.place]
+        return [found[first * BLOCK : end * BLOCK].reshape(-1, BLOCK) for first, end in itertools.pairwise(edges)]
+
+    def add(self, blocks: Blocks, change: Vector) -> None:
+        located = self._located(blocks, self._values)
+        before = [(mean, variance, mean.clone(), variance / 2) for mean, variance in self._statistics(located)]
+        for tensor, part, given in _with_values(located, change):
+            self._add(tensor, part, given)
+        for mean, variance, mean_before, half in before:
+            variance.add_((mean - mean_before).square_()).clamp_(min=half)
+
+    def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
+        factors: dict[int, Any] = {}
+        for tensor, part, given in _with_values(self._located(blocks, self._squares), change):
+            optimizer, group = self._held[parameter := self._tensors.all()[part.tensor]]
+            state = optimizer.state[parameter]
+            if part.tensor not in factors:
+                factors[part.tensor] = second_moment_bound(group, state)
+            means = part.read(state["exp_avg"].data, torch.empty_like(given))
+            self._add(tensor, part, given, least=means.square_().mul_(factors[part.tensor]))
+
+    def write(self, blocks: Blocks, values: Vector) -> None:
+        located = self._located(blocks, self._values)
+        for tensor, part, given in _with_values(located, values, is_reused=True):
+            part.write(tensor, with_digits_of(part.read(tensor), given) if tensor.dtype == torch.float64 else given)
+        for _, variance in self._statistics(located):
             variance.clamp_(min=0)
-        if is_lasting:
-            self._sketches[self._upload(blocks).long()] = self._sketch(self._x.read(blocks))
 
-    # -- The lattice codec ---------------------------------------------------------------------------
+    def _values(self, number: int) -> torch.Tensor:
+        return self._tensors.all()[number]
 
-    def survey(self, blocks: Blocks) -> Survey:
-        return Survey(*_download([torch.stack(self._survey(blocks[part], x), 1) for part, x in self._rows(blocks)]).T)
+    def _squares(self, number: int) -> torch.Tensor | None:
+        parameter = self._tensors.all()[number]
+        if number >= self._trained or parameter not in self._held:
+            return None
+        squares: torch.Tensor | None = self._held[parameter][0].state.get(parameter, {}).get("exp_avg_sq")
+        return squares
 
-    def encode(self, blocks: Blocks, range_codes: NDArray[np.uint8], bits: int) -> Offer:
-        per_step, symbols, checks = self._column(2.0 ** (bits - 1) / RANGES[range_codes]), [], []
-        for part, rows in self._rows(blocks):
-            points = rows.mul_(per_step[part]).round_().int()
-            symbols.append((points & (2**bits - 1)).byte())
-            checks.append(self._check(points >> bits))
-        return Offer(blocks, range_codes, _download(checks).astype(np.uint16), _download(symbols).ravel(), None, bits)
+    def _located(self, blocks: Blocks, find: Callable[[int], torch.Tensor | None]) -> list[tuple[torch.Tensor, Part]]:
+        """The parts of these blocks, each with its tensor if `find` has one. Autograd does not see changes to it."""
+        parts = parts_of(blocks, self._starts, self._ends)
+        return [(tensor.data, part) for part in parts if (tensor := find(part.tensor)) is not None]
 
-    def decode(self, offer: Offer) -> tuple[NDArray[np.int8], Mask, Survey]:
-        modulus, symbols, levels, figures = 2**offer.bits, self._upload(offer.symbols).view(-1, BLOCK), [], []
-        per_step = self._column(modulus / 2 / RANGES[offer.range_codes])
-        for part, rows in self._rows(offer.blocks):
-            survey = self._survey(offer.blocks[part], rows)
-            places = rows.mul_(per_step[part]).sub_(symbols[part])
-            turns = (places / modulus).round_()
-            figures.append(torch.stack([self._check(turns.int()).float(), *survey], 1))
-            levels.append(turns.mul_(modulus).sub_(places).round_().clamp_(1 - modulus / 2, modulus / 2 - 1).char())
-        checks, drift, size = _download(figures).T
-        return _download(levels), checks != offer.checks, Survey(drift, size)
+    def _statistics(self, located: Sequence[tuple[torch.Tensor, Part]]) -> list[list[torch.Tensor]]:
+        """The mean and the variance of each batch normalisation that has values in these parts."""
+        numbers = {part.tensor for _, part in located}
+        return [[self._values(each).data for each in both] for both in self._norms if not numbers.isdisjoint(both)]
 
-    def add(self, update: Update) -> None:
-        blocks, levels, by = update.blocks, self._upload(update.levels), self._column(update.by)
-        before = [(mean, variance, mean.clone(), variance / 2) for mean, variance in self._statistics(blocks)]
-        for part, rows in self._rows(blocks):
-            self._x.write(blocks[part], rows.addcmul_(levels[part].float(), by[part]), self._draw)
-            self._sketches[self._upload(blocks[part]).long()] = self._sketch(rows)
-        for mean, variance, mean_before, half in before:  # as in mixing/running_variances.py
-            variance.add_((mean - mean_before).square()).clamp_(min=half)
+    def _add(self, tensor: torch.Tensor, part: Part, change: torch.Tensor, least: torch.Tensor | None = None) -> None:
+        is_coarse = tensor.dtype in DROPPED_BITS
+        sums = part.read(tensor, torch.empty_like(change) if is_coarse else None).add_(change)
+        if least is not None:
+            sums.clamp_(min=least.to(sums.dtype))
+        if is_coarse:
+            self._rounding.round(sums, tensor.dtype)
+        part.write(tensor, sums)
 
-    def _survey(self, blocks: Blocks, rows: torch.Tensor) -> list[torch.Tensor]:
-        moved = self._sketch(rows) - self._sketches.index_select(0, self._upload(blocks))
-        return [torch.linalg.vector_norm(each, dim=1) / math.sqrt(BLOCK) for each in (moved, rows)]
+    def _sketch_on(self, device: torch.device, first: int, out: Vector) -> Vector:
+        """Write to `out` the sketches of blocks from `first` on, as if all values on other devices were 0."""
+        scratch = torch.empty(min(len(out), AT_ONCE), SKETCH, SUMMED, dtype=torch.float32, device=device)
+        for begin in range(0, len(out), SKETCHED_MAX):
+            target = out[begin : begin + SKETCHED_MAX]
+            sums = torch.empty(target.shape, dtype=torch.float32, device=device)
+            for row in range(0, len(target), AT_ONCE):
+                rows = scratch[: len(target) - row]
+                self._read_on(device, first + begin + row, rows.view(-1))
+                # Not a matrix product: in TensorFloat-32 its rounding error would exceed the drift.
+                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + AT_ONCE])
+            if begin + SKETCHED_MAX < len(out):  # complete once the last download is
+                torch.from_numpy(target).copy_(sums, non_blocking=True)
+            else:
+                download(sums, target)
+        return out
 
-    def _sketch(self, rows: torch.Tensor) -> torch.Tensor:
-        """Not a matrix product: in TensorFloat-32 its rounding error would exceed the drift."""
-        return (rows * self._signs).view(len(rows), SKETCH, -1).sum(2)
-
-    def _check(self, turns: torch.Tensor) -> torch.Tensor:
-        return turns.mul_(self._weights).sum(1, dtype=torch.int32) >> 16 & 0xFFFF
-
-    def _statistics(self, blocks: Blocks) -> list[list[torch.Tensor]]:
-        """The mean and the variance of each batch normalisation, if these blocks hold any buffers."""
-        norms = self._norms if blocks[-1] >= self.trained_blocks else []
-        return [[self._tensors.all()[number].data for number in both] for both in norms]
-
-    # -- Adam's second moments -----------------------------------------------------------------------
-
-    def second_moments(self, blocks: Blocks) -> Momentum:
-        unit, codes, levels = self._scale()[0], [], []
-        for _, squares in self._rows(blocks, self._squares.read):
-            roots = squares.div_(unit).sqrt_()
-            code = (roots.amax(1).log2() * CODES_PER_OCTAVE + CODE_OF_ONE).ceil()
-            roots *= 64 * ((CODE_OF_ONE - code) / CODES_PER_OCTAVE).exp2()[:, None]
-            # The levels are now 1, 4, 16 and 64. This rounds to one of the nearest two, without bias.
-            roots /= torch.empty_like(roots).uniform_(1, 4, generator=self._draw)
-            levels.append(roots.clamp_(1, 64).log2_().div_(2).ceil_().byte())
-            codes.append(torch.where((code > 0) & (code <= RANGE_CODE_MAX), code, 0).byte())
-        both = _download(levels).ravel()
-        return Momentum(0, _download(codes), *(np.packbits(both & bit, bitorder="little") for bit in (1, 2)))
-
-    def average_second_moments(self, blocks: Blocks, given: Momentum) -> None:
-        blocks, given = blocks[given.codes > 0], given.only(given.codes > 0)
-        low, high = (np.unpackbits(each, bitorder="little").reshape(-1, BLOCK) for each in (given.signs, given.outer))
-        (unit, largest), theirs = self._scale(), self._upload((1 + 3 * low) * (1 + 15 * high))
-        scales = self._column(RANGES[given.codes] / 64) * unit.sqrt()
-        floor = least(self._adams[0].param_groups[0]["betas"], self._adam_steps)
-        for part, squares in self._rows(blocks, self._squares.read):
-            mean = squares.sqrt().addcmul_(theirs[part].float(), scales[part]).div_(2).square_()
-            mean.clamp_(max=squares.clamp_(min=largest)).clamp_(
-                min=self._means.read(blocks[part]).square_().mul_(floor)
-            )
-            self._squares.write(blocks[part], mean)
-
-    def _scale(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """The mean and the largest second moment, estimated once in a step."""
-        if self._known_scale is None:
-            some = self._squares.read(
-                np.arange(0, self.trained_blocks, self.trained_blocks // SAMPLED | 1, dtype=np.int32)
-            )
-            self._known_scale = some.mean(), some.max()
-        return self._known_scale
-
-    # ------------------------------------------------------------------------------------------------
-
-    def _rows(
-        self, blocks: Blocks, read: Callable[[Blocks], torch.Tensor] | None = None
-    ) -> Iterator[tuple[slice, torch.Tensor]]:
-        """Parts of `blocks`, each with a copy of its values; those of the model unless `read` is given."""
-        for first in range(0, blocks.size, AT_ONCE):
-            part = slice(first, first + AT_ONCE)
-            yield part, (read or self._x.read)(blocks[part])
-
-    def _upload(self, array: NDArray[Any]) -> torch.Tensor:
-        return upload(array, self._device)
-
-    def _column(self, array: NDArray[Any]) -> torch.Tensor:
-        return self._upload(array.astype(np.float32)[:, None])
+    def _read_on(self, device: torch.device, first: int, out: torch.Tensor) -> None:
+        """Fill a vector with consecutive blocks; with 0 for values that are not on this device."""
+        located = self._located(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), self._values)
+        located = [(tensor, part) for tensor, part in located if tensor.device == device]
+        if sum(part.end - part.first for _, part in located) < len(out):
+            out.zero_()
+        for tensor, part in located:
+            part.read(tensor, out[part.place])
 
 
-def _download(parts: list[torch.Tensor]) -> NDArray[Any]:
-    return torch.cat(parts).cpu().numpy()
+class _StochasticRounding:
+    """Rounds without bias, so that updates below the last digit add up.
+
+    The noise is a random permutation, read from a random offset. That is several times faster on a CPU than drawing
+    each number, and leaves PyTorch's generators alone.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self._random = np.random.default_rng(seed)
+        self._noise: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
+
+    def round(self, values: torch.Tensor, dtype: torch.dtype) -> None:
+        """Round float32[at most AT_ONCE * BLOCK] in place, to numbers that a type of two bytes can hold."""
+        unit = 1 << DROPPED_BITS[dtype]
+        if (key := (values.device, dtype)) not in self._noise:
+            period = self._random.permutation(NOISE_PERIOD).astype(np.int32) % unit
+            self._noise[key] = upload(np.resize(period, NOISE_PERIOD + AT_ONCE * BLOCK), values.device)
+        offset = int(self._random.integers(NOISE_PERIOD))
+        values.view(torch.int32).add_(self._noise[key][offset : offset + len(values)]).bitwise_and_(-unit)
+
+
+def _by_device(
+    located: Sequence[tuple[torch.Tensor, Part]],
+) -> Iterator[tuple[torch.device, list[tuple[torch.Tensor, Part]]]]:
+    """Each device with its parts, whose indices are uploaded."""
+    for device in dict.fromkeys(tensor.device for tensor, _ in located):
+        tensors, parts = zip(*(each for each in located if each[0].device == device), strict=True)
+        yield device, list(zip(tensors, with_rows_on(device, parts), strict=True))
+
+
+def _with_values(
+    located: Sequence[tuple[torch.Tensor, Part]], values: Vector, is_reused: bool = False
+) -> Iterator[tuple[torch.Tensor, Part, torch.Tensor]]:
+    """Each part with its share of float32[n, BLOCK], on its device. is_reused: the caller may change `values` later."""
+    for device, parts in _by_device(located):
+        given = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
+        for tensor, part in parts:
+            yield tensor, part, given[part.place]

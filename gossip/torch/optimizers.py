@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, TypeAlias
 
@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
+from gossip.mixing.second_moments import least
 
 OneOrMore: TypeAlias = Optimizer | Sequence[Optimizer]
 
@@ -46,16 +47,21 @@ def that_steps(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
+def is_capturing() -> bool:
+    """Whether this thread is capturing a CUDA graph: operations are then recorded and not run, and waits are errors."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
 def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
     """Have `call` follow each step once, until the returned stack is closed.
 
-    Hooks run twice where a subclass's `step` calls that of its base.
+    Hooks run twice where a subclass's `step` calls that of its base. Capturing a CUDA graph is no step.
     """
     is_due = False
 
     def before(*_: Any) -> None:
         nonlocal is_due
-        is_due = True
+        is_due = not is_capturing()
 
     def after(*_: Any) -> None:
         nonlocal is_due
@@ -72,3 +78,22 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
 def holders(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
     """For each parameter that these optimizers hold now: which one does, and in which group."""
     return {each: (one, group) for one in optimizers for group in one.param_groups for each in group["params"]}
+
+
+def second_moment_bound(group: Mapping[str, Any], state: Mapping[str, Any]) -> float | torch.Tensor:
+    """`least` of mixing/second_moments.py for a parameter of Adam, without waiting for its device.
+
+    A fused or capturable Adam counts its steps on the device. The count is 0 while GradScaler has skipped all of them.
+    """
+    steps = state["step"]
+    betas = [beta if _is_on_device(beta) else float(beta) for beta in group["betas"]]
+    if not _is_on_device(steps):
+        return least((betas[0], betas[1]), max(1.0, float(steps)))
+    steps = steps.clamp(min=1)
+    # In some versions, `number ** tensor` uploads the number and waits for that.
+    first, second = ((beta if _is_on_device(beta) else torch.full_like(steps, beta)) ** steps for beta in betas)
+    return least((first, second), 1)
+
+
+def _is_on_device(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.device.type != "cpu"

@@ -17,16 +17,14 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.loop.frozen_part import DIGEST, HASH_BYTES, SKETCH_BYTES, FrozenPart
+from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
-from gossip.loop.model_sync import SMALL_MAX
 from gossip.loop.sketches import sketch
 from gossip.loop.user_model import UserModel
-from gossip.mixing.second_moments import least
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
 from gossip.rule import Rule
-from gossip.streaming.limits import is_streamed
 from gossip.torch.device import TorchModel
-from gossip.torch.optimizers import OneOrMore, holders, listed
+from gossip.torch.optimizers import OneOrMore, holders, listed, second_moment_bound
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
 
@@ -47,7 +45,7 @@ def user_model(
     Of torch.optim.SGD its momentum is averaged too, of Adam and AdamW the second moments: averaging the first ones
     destroys training. Among several optimizers the first one decides which. Raises SpecError where nothing is to be
     trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
-    rule: of a live member, whose model is streamed if it is large; streaming/limits.py may refuse it.
+    rule: of a live member, whose model is streamed if it is large; loop/limits.py may refuse it.
     """
     parameters = dict(model.named_parameters())
     trained = frozenset(name for name, each in parameters.items() if each.requires_grad)
@@ -129,7 +127,7 @@ class _Parts:
         placed = zip(tensors.starts, tensors.all(), strict=True)
         adams, norms = _adams(self.optimizers), _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
-        device = TorchModel(tensors, len(trained), adams, norms) if streams or tensors.size > SMALL_MAX else None
+        samples = [_Sample.of(each) for each in rest]
         return UserModel(
             names=self.names,
             tensors=tensors,
@@ -144,13 +142,14 @@ class _Parts:
                 unfrozen=unfrozen,
                 possible=(1 << count) - 1,
                 thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad}),
-                sketch=sketch([sampled(each) for each in rest], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
+                sketch=sketch([each.values for each in samples], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
                 has_float16=any(each.dtype == torch.float16 for each in rest),
                 names=[name for name, each in self.parameters.items() if each in rest],
-                digests=functools.cache(lambda: b"".join(map(_digest_and_sketch, rest))),
+                digests=functools.cache(lambda: b"".join(each.digest_and_sketch() for each in samples)),
             ),
-            device=device,
-            is_streamed=streams,
+            buffers_start=tensors.starts[len(trained)] if statistics else None,
+            is_bfloat16=all(each.dtype == torch.bfloat16 for each in tensors.all()),
+            device=TorchModel(tensors, len(trained), adams, norms) if streams else None,
             remade=self.remade,
         )
 
@@ -232,10 +231,7 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         state = optimizer.state.get(trained[rows.tensor])
         if not state:  # the user has reset the optimizer during this copy
             return None
-        steps = state["step"]
-        if getattr(steps, "is_cpu", True):  # a card is not waited for
-            steps = max(1.0, float(steps))
-        return rows.of(state["exp_avg"]).float().square().mul_(least(group["betas"], steps))
+        return rows.of(state["exp_avg"]).float().square().mul_(second_moment_bound(group, state))
 
     return Tensors(find, least=at_least)
 
@@ -257,14 +253,29 @@ def _digest(frozen: Sequence[nn.Parameter]) -> str:
     """
     found = hashlib.sha256()
     for each in frozen:
-        some = _some_of(each)
-        kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
-        found.update(f"{_shape(each)} ".encode() + kept.numpy().tobytes())
+        found.update(_hashed(each, _some_of(each)))
     return found.hexdigest()[:16]
 
 
-def _digest_and_sketch(tensor: nn.Parameter) -> bytes:
-    return bytes.fromhex(_digest([tensor]))[:HASH_BYTES] + sketch([sampled(tensor)], SKETCH_BYTES)
+def _hashed(tensor: torch.Tensor, some: torch.Tensor) -> bytes:
+    kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
+    return f"{_shape(tensor)} ".encode() + kept.numpy().tobytes()
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """What the node's threads need of a frozen tensor, which they must not touch."""
+
+    digest: bytes
+    values: Vector
+
+    @classmethod
+    def of(cls, tensor: nn.Parameter) -> _Sample:
+        some = _some_of(tensor)
+        return cls(hashlib.sha256(_hashed(tensor, some)).digest()[:HASH_BYTES], sampled(some).copy())
+
+    def digest_and_sketch(self) -> bytes:
+        return self.digest + sketch([self.values], SKETCH_BYTES)
 
 
 def _shortened(names: Sequence[str]) -> Sequence[str]:

@@ -19,6 +19,7 @@ from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
+from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import OneOrMore
 from gossip.torch.parameters import user_model
 from gossip.torch.sampler import SwarmSampler
@@ -154,7 +155,7 @@ class Ranks:
         """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
         first = distributed.get_global_rank(self._group, 0)
         own = self._exchanged = (layout and self._exchanged.remade(*layout)) or self._exchanged
-        changed = own.device.changed() if own.is_streamed else []
+        changed = own.device.changed() if isinstance(own.device, TorchModel) else []
         for tensors in () if own.is_streamed else filter(None, (own.tensors, own.momentum, own.second_moments)):
             tensors.check()
             changed += tensors.all()  # type: ignore[attr-defined]

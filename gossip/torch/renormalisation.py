@@ -6,7 +6,7 @@ exchanges average, while its gradients still pass through the batch's own statis
 
 A layer is given a subclass of its class. Unlike a hook, that makes torch.compile compile anew, and stays out of copies.
 Until the next step it uses the running statistics that its first `forward` found: activation checkpointing repeats
-that call, and needs equal results.
+that call, and needs equal results. A CUDA graph captures the plain layer, since replays would keep those statistics.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
 from gossip.kernels.norm import D_MAX, R_MAX
+from gossip.torch.optimizers import is_capturing
 
 BATCH_NORM_ARGUMENTS = ("running_mean", "running_var", "weight", "bias", "training", "momentum", "eps")
 
@@ -98,7 +99,7 @@ def _renormalised(kind: Any) -> Any:
     is_plain = kind.forward is _BatchNorm.forward
 
     def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _is_active(layer):
+        if not _is_active(layer) or (not torch.compiler.is_compiling() and is_capturing()):
             return kind.forward(layer, *args, **kwargs)
         if is_plain and args and isinstance(args[0], torch.Tensor):  # older compilers cannot trace `_Intercepted`
             layer._check_input_dim(args[0])

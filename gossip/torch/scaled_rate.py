@@ -9,6 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
+from gossip.torch.optimizers import is_capturing
 
 
 def require_rates(optimizer: Optimizer) -> None:
@@ -21,15 +22,18 @@ def require_rates(optimizer: Optimizer) -> None:
 
 
 class ScaledRate:
-    """Between two steps the rates are the user's own, so schedulers, logs and checkpoints never see the factor."""
+    """Between two steps the rates are the user's own, so schedulers, logs and checkpoints never see the factor.
+
+    A step that a CUDA graph captures is not scaled: its replays would keep that factor forever.
+    """
 
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
         """optimizer: whose `step` is called. factor: asked before each step. Groups without a rate are left alone."""
         self._optimizer, self._factor = optimizer, factor
         self._own: list[tuple[dict[str, Any], Any]] = []  # each group with its own rate, during a step
         self._hooks = [
-            optimizer.register_step_pre_hook(torch.compiler.disable(lambda *_: self._scale())),
-            optimizer.register_step_post_hook(torch.compiler.disable(lambda *_: self._restore())),
+            optimizer.register_step_pre_hook(_as_hook(self._scale)),
+            optimizer.register_step_post_hook(_as_hook(self._restore)),
         ]
 
     def remove(self) -> None:
@@ -50,6 +54,10 @@ class ScaledRate:
     def _restore(self) -> None:
         while self._own:
             _set_rate(*self._own.pop())
+
+
+def _as_hook(call: Callable[[], None]) -> Any:
+    return torch.compiler.disable(lambda *_: None if is_capturing() else call())
 
 
 def _set_rate(group: dict[str, Any], rate: Any) -> None:

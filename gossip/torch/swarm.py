@@ -19,11 +19,6 @@ from gossip.errors import SpecError
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
-from gossip.loop.trainer import LoopTrainer
-from gossip.loop.user_model import UserModel
-from gossip.mixing.config import PolicyConfig
-from gossip.streaming.copied import CopiedTrainer
-from gossip.streaming.trainer import StreamedTrainer
 from gossip.torch.buffers import Buffers
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.parameters import user_model
@@ -134,15 +129,9 @@ class Swarm(LoopMember):
             on_failure.pop_all()
         _joined.add(model)
 
-    def _new_trainer(self, model: UserModel, seed: int, steps: int, policy: PolicyConfig) -> LoopTrainer:
-        if model.device is None:
-            return super()._new_trainer(model, seed, steps, policy)
-        kind = StreamedTrainer if model.is_streamed else CopiedTrainer
-        return kind(model, seed, steps, policy)
-
     @property
     def is_over(self) -> bool:
-        """As of any member, and also once this one has made its `private_steps`."""
+        """True when the run has ended, or this member has made its `private_steps`."""
         return self._privacy.is_spent or super().is_over
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:

@@ -1,12 +1,13 @@
-"""What a node asks of whoever trains its model: the built-in trainer, or a user's loop (loop/external_trainer.py).
+"""What a node asks of whoever trains its model: the built-in trainer, or a user's loop (loop/trainer.py).
 
 A live node has one thread for its trainer (live/workers.py). While the node trains that thread calls `advance` again
-and again; between two calls it carries out what the core asks for (effect_stages.py), with `lock` held. All that
-changes x happens there, so a trainer needs no other lock. The simulator does the same on one thread, in virtual time.
+and again; between two calls it carries out what the core asks for (effect_stages.py), with `lock` held. A user's
+loop does some of that on its own thread, with the same lock. The simulator does it all on one thread, in virtual time.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -15,18 +16,17 @@ from typing import Any, Protocol, runtime_checkable
 from numpy.typing import NDArray
 
 from gossip.codec.work import Work
-from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.replica import Replica
 from gossip.models.interface import Evaluation
 from gossip.protocol.interface import events as ev
-from gossip.rule import Rule
+from gossip.transfer.transfer import ModelTransfer
 
 
 @dataclass(slots=True)
 class TrainerState:
     """All that a trainer needs to continue as if it had never stopped, except for open exchanges.
 
-    arrays: x, the optimizer's and the mixer's, float32 and int32. counters: plain numbers that fit into JSON, "steps"
+    arrays: x, the optimizer's and the replica's, float32 and int32. counters: plain numbers that fit into JSON, "steps"
     among them.
     """
 
@@ -47,24 +47,13 @@ class ExchangeCpu:
     codec_s: float = 0.0
 
 
-class AnyReplica(Protocol):
-    """A node's side of every exchange, as far as it is the same in mixing/replica.py and streaming/exchanges.py."""
+class Where(enum.Enum):
+    """A thread of a live node. effect_stages.py says what each does."""
 
-    rule: Rule
-    policy: ExchangePolicy
-    exchanged: int  # parameters
-    shares_momentum: bool
-
-    @property
-    def fragments(self) -> int: ...
-    @property
-    def has_second_moments(self) -> bool: ...
-    @property
-    def relative_distance(self) -> float: ...
-    @property
-    def failed_share(self) -> float: ...
-    def give_up(self, exchange_id: int) -> None: ...
-    def forget(self, exchange_id: int) -> None: ...
+    TRAINER = "trainer"
+    CODEC = "codec"
+    SAVER = "saver"
+    LOOP = "loop"
 
 
 class NodeTrainer(Protocol):
@@ -73,6 +62,10 @@ class NodeTrainer(Protocol):
     Methods are called on the trainer's thread, unless they say otherwise. Numbers may be read on any thread.
     """
 
+    replica: Replica  # this node's side of every exchange
+    transfer: ModelTransfer  # and of every download of a whole model
+    store_thread: Where  # on which the replica and its store may be used
+    loss_thread: Where  # on which `compare_donors` is called
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
@@ -82,9 +75,6 @@ class NodeTrainer(Protocol):
     rate_scale: float  # factor on it
 
     meanwhile: Callable[[], None]  # for a long step to call now and then: serves exchanges, which changes x
-
-    @property
-    def replica(self) -> AnyReplica: ...
 
     @property
     def steps(self) -> int:
@@ -124,16 +114,13 @@ class NodeTrainer(Protocol):
         """Loss and accuracy on held-out samples. full: on all of them, not just a fixed part."""
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the state that is being loaded: `Replica.compare_donors`, by some held-out samples."""
+        """Judge the donors of the model that has arrived: `ModelTransfer.compare_donors`, on held-out samples."""
 
     def show_work(self, number: int) -> Work | str:
         """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
 
-
-class AnyTrainer(NodeTrainer, Protocol):
-    """One whose parameters are a NumPy vector."""
-
-    replica: Replica  # the parameters, x: float32[n * BLOCK], and this node's side of every exchange
+    def accept_download(self) -> None:
+        """Replace the model by the one that was compared. On the store's thread."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """A copy of what a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
@@ -155,6 +142,6 @@ def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: flo
     """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    measured = step_cpu_s, exchange_cpu_s, trainer.replica.relative_distance
+    measured = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
     controls = trainer.replica.policy.controls
     return ev.StepsDone(*done, *measured, controls.share, controls.heterogeneity, controls.second_moments)

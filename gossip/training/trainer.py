@@ -1,7 +1,7 @@
 """Trains one model on one shard: batches, gradients, optimizer steps, and the learning rate at the swarm's progress.
 
-What exchanges and joining nodes do with the parameters is in replica.py; what a node asks of a trainer, in
-interface.py. One thread trains and serves exchanges between two steps, so nothing here locks.
+What exchanges do with the parameters is in mixing/replica.py; what a node asks of a trainer, in interface.py. One
+thread trains and serves exchanges between two steps, so nothing here locks.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.common_samples import CommonSamples, Samples, SharedSamples, spread
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
+from gossip.mixing.store import ParameterStore
 from gossip.models.interface import (
     Diagnosing,
     Evaluation,
@@ -50,10 +52,11 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
 from gossip.training.class_weights import evened
 from gossip.training.health import Health
-from gossip.training.interface import ExchangeCpu, TrainerState, steps_done
+from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
 from gossip.training.optimizer import Optimizer
 from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
+from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
 
 PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP
 PROBE_ROWS_WEIGHTED = 10_000  # the same for a table with class weights: a thousand rows may lack the rare class
@@ -68,6 +71,8 @@ HEALTH_RATE_MIN = (
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 LINEAR_MAX = 4.0  # the rate grows linearly up to this multiple of the usual batch, beyond it with the square root
 
+NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the arguments of `Replica`
+
 
 class Trainer:
     """Local training on one shard.
@@ -75,6 +80,8 @@ class Trainer:
     x, gradient: float32[padded], the model's dim rounded up to whole blocks; the padding stays 0. The optimizer's
     arrays are as long.
     """
+
+    store_thread = loss_thread = Where.TRAINER
 
     def __init__(
         self,
@@ -87,12 +94,14 @@ class Trainer:
         order_seed: int,
         shard_number: int = 0,
         policy: PolicyConfig = DEFAULT_POLICY,
+        new_replica: NewReplica = Replica,
     ) -> None:
         """shard: int64[m], indices of this node's training samples, or who deals them out as they arrive.
 
         seed: for the initial parameters, the same on all nodes.
         order_seed: 0 to 2**32 - 1, the node's own, so that two nodes on one shard see different batches.
         shard_number: what others are told, who compute the same indices from it.
+        new_replica: makes it; the simulator's bad members have their own.
         """
         padded = -(-model.dim // BLOCK) * BLOCK
         self.model = model
@@ -100,17 +109,16 @@ class Trainer:
         self.x[: model.dim] = model.init(seed)
         self.gradient = np.zeros(padded, np.float32)
         self.optimizer = Optimizer(spec, segments_of(model), padded, hidden_weights_of(model))
-        self.replica = Replica(
+        self.store = ArrayStore(
             self.x,
             self.optimizer,
             Frozen(segments_of(model), model.dim),
-            seed=order_seed,
             shares_momentum=spec.shared_momentum > 0.0,
             running_variances=variances_of(model),
             tensors=[Tensor.of(slot.start, slot.shape) for slot in slots_of(model)],
-            config=policy,
         )
-        self.policy = self.replica.policy
+        self.replica = new_replica(self.store, order_seed, policy)
+        self.policy, self.transfer = self.replica.policy, ModelTransfer(self.replica)
         self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
@@ -171,12 +179,11 @@ class Trainer:
     def begin(self, ramp_steps: int) -> None:
         """Begin to train. The learning rate ramps up over the next `ramp_steps` steps; 0 leaves a ramp as it is.
 
-        Whatever was loaded from donors is kept as this node's state, but frozen parameters get their initial values, if
-        the model knows those: donors round them to 8 bits, and no exchange would ever correct that.
+        Frozen parameters get their initial values, if the model knows those: donors round them to 8 bits, and no
+        exchange would ever correct that.
         """
-        if self.replica.frozen.any and knows_start(self.model):
-            self.replica.frozen.copy(self.model.init(self._seed), self.x, self.replica.mixer.ref)
-        self.replica.end_loading(is_whole=True)
+        if self.store.frozen.any and knows_start(self.model):
+            self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
         if ramp_steps:  # the model is the swarm's, not the one of our snapshots
             self.retention.start_over(self.x)
         self.policy.on_new_state()
@@ -235,7 +242,7 @@ class Trainer:
         self._find_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self._loss_and_grad(images, labels)
-        if self.policy.on_own_loss(loss, self.x, self.replica.mixer.ref):
+        if self.policy.on_own_loss(loss, self.x, self.store.ref):
             loss = self._loss_and_grad(images, labels)
         rate = self._learning_rate()
         self.health.on_loss(self.steps, loss, rate / self.learning_rate if rate else 0.0)
@@ -251,7 +258,7 @@ class Trainer:
         else:
             self._on_divergence(images, labels)
         self._log.on_step(loss, self.batch)
-        self.retention.on_step(self.replica.mixer.ref, self.gradient)
+        self.retention.on_step(self.store.ref, self.gradient)
         self.steps += 1
         self.samples += self.batch
         self.progress = min(1.0, self.progress + self._progress_per_step)
@@ -268,7 +275,7 @@ class Trainer:
 
     def take_snapshot(self) -> None:
         """Of each block as it was after its last exchange: our steps since then favour our own classes."""
-        self.retention.take_snapshot(self.replica.mixer.ref)
+        self.retention.take_snapshot(self.store.ref)
 
     def retain(self, labels: tuple[int, ...]) -> None:
         """Keep what the model knows of these classes, but for those of which we have samples, shared ones included."""
@@ -346,20 +353,26 @@ class Trainer:
             return found
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
             images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-            common = _by_class(self.model.evaluate(self.replica.mixer.ref, images, labels), labels)
+            common = _by_class(self.model.evaluate(self.store.ref, images, labels), labels)
         return replace(found, common=(common.accuracy if common.balanced is None else common.balanced, common.loss))
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the state that is being loaded: `Replica.compare_donors` on some held-out samples."""
-        compared = self.replica.compare_donors(
-            donors,
-            lambda x: float(self._comparable(x).loss),
-            lambda: self.model.init(self._seed),
-            scratch=self.gradient,
-        )  # the gradient can be overwritten: training has not begun
+        """Judge the donors of the model that has arrived, by some held-out samples."""
+        scratch, initial = self.gradient, np.zeros_like(self.x)  # the gradient is free: no steps are made meanwhile
+        initial[: self.model.dim] = self.model.init(self._seed)
+
+        def evaluate(model: Fragments) -> Evaluation:
+            return self._comparable(assembled(model, scratch))
+
+        untrained = rows_reader(initial)
+        compared = self.transfer.compare_donors(donors, lambda model: float(evaluate(model).loss), untrained)
         if self._dataset.is_own or len(self._probe_labels) < ACCURACY_FROM:
             return replace(compared, are_own=self._dataset.is_own)
-        return replace(compared, accuracy=float(self._comparable(self.x).accuracy))
+        return replace(compared, accuracy=float(evaluate(self.transfer.compared_model(untrained)).accuracy))
+
+    def accept_download(self) -> None:
+        """Replace the model by the one that was compared."""
+        self.transfer.accept()
 
     def _comparable(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
@@ -390,7 +403,7 @@ class Trainer:
             return "DATA_ARRIVES"
         if self.model.dim > PARAMETERS_MAX:
             return "TOO_LARGE"
-        if not len(losses) or not self.replica.is_finite():
+        if not len(losses) or not self.store.is_finite():
             return "NO_STEPS"
         self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)  # free between two steps
         gradient = self.gradient[: self.model.dim][shown_of(self.model.dim, number)].copy()
@@ -428,7 +441,7 @@ class Trainer:
             raise DataError("the state was trained in the order of another key")
         try:
             self.batches.sampler.restore(counters["sampler"])
-            self.replica.mixer.restore_counters(counters["mixer"])
+            self.replica.restore_counters(counters["mixer"])
             self.steps, self.samples = counters["steps"], counters["samples"]
             self._steps_reported = self.steps
             self.progress = counters["progress"]
@@ -451,7 +464,7 @@ class Trainer:
             "ramp": [self._ramp_from, self._ramp_steps],
             "batch": self.batch,
             "sampler": self.batches.sampler.state(),
-            "mixer": self.replica.mixer.counters(),
+            "mixer": self.replica.counters(),
             "policy": self.policy.state(),
             "updates": self.optimizer.updates,
         }

@@ -18,7 +18,7 @@ from gossip.kernels.augment import augment
 from gossip.kernels.cache_folder import say_what_it_costs
 from gossip.kernels.compiling import is_kept, link, steps_to_link
 from gossip.kernels.denormals import flush_denormals
-from gossip.mixing import mixer
+from gossip.mixing import warmup as exchanges
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
 from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
@@ -74,7 +74,7 @@ def _steps() -> Iterator[tuple[str, Callable[[], object]]]:
     yield from steps_to_link().items()
     toy = _Toy()
     yield "a step", toy.step
-    yield "exchanges", mixer.warm_up  # these two take longest, so they come first
+    yield "exchanges", exchanges.warm_up  # these two take longest, so they come first
     yield "optimizers", toy.optimize
     yield "augmentation", toy.augment
     yield "threads", toy.synchronise

@@ -39,18 +39,20 @@ MAY_IMPORT = {
     "privacy": "data models protocol.interface util",
     "spec": "backbones data models privacy protocol util",
     "mixing": "codec kernels models protocol.interface rule",
-    "training": "codec data kernels mixing models protocol.interface protocol.exchanging.pacing rule spec util",
+    "transfer": "codec kernels mixing protocol.interface",
+    "training": "codec data kernels mixing models protocol.interface protocol.exchanging.pacing rule spec transfer "
+    "util",
     "net": "identity protocol spec util __version__",
     "engine": "net.ledger net.wire observe protocol",
     "runs": "backbones data history models net.ledger observe process protocol spec training util __version__",
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "privacy.gaussian privacy.head thanks training util __version__",
-    "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training util",
-    "streaming": "codec kernels loop mixing protocol.interface rule training util",
-    "torch": "codec kernels live.node_folder loop mixing protocol rule streaming",
+    "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training transfer "
+    "util",
+    "torch": "codec kernels live.node_folder loop mixing protocol rule",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
-    "rule training ui util loop.external_trainer loop.user_model",
+    "rule training ui util loop.trainer loop.user_model",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
     "training ui util",
     "apps": "",

@@ -70,7 +70,7 @@ def new(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         made.append(Member(tmp_path / name, seed, dtype))
         return made[-1]
 
-    monkeypatch.setattr("gossip.streaming.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
+    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
     made: list[Member] = []
     yield make
     for member in made:
@@ -117,8 +117,8 @@ def test_three_members_end_with_the_very_same_model(new: New, dtype: Any) -> Non
 
 
 def test_an_incomplete_end_is_shown_and_warned_of(new: New, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
-    monkeypatch.setattr("gossip.streaming.means.STALLED_S", 1.0)
-    monkeypatch.setattr("gossip.streaming.means.STALLED_STEPS", 0)
+    monkeypatch.setattr("gossip.loop.means.STALLED_S", 1.0)
+    monkeypatch.setattr("gossip.loop.means.STALLED_STEPS", 0)
     monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
     first = new("a").join(steps=40)
     late = new("b").join(first.swarm.ticket).step(3)
@@ -185,7 +185,7 @@ def test_a_member_without_differences_gives_and_gets_the_model(
     new: New, copies_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As those of version 0.4.0."""
-    monkeypatch.setattr("gossip.torch.parameters.SMALL_MAX", 2**24)
+    monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**24)
     own = type("Own", (Rule,), {})()
     first = new("a").join(steps=10**6, rule=own if copies_first else None)
     other = new("b", 1).join(first.swarm.ticket, rule=None if copies_first else own)
@@ -220,7 +220,7 @@ def test_frozen_weights_that_differ_are_named(new: New) -> None:
 def test_a_model_beyond_a_limit_is_refused(
     monkeypatch: pytest.MonkeyPatch, size: int, rule: Rule, message: str
 ) -> None:
-    monkeypatch.setattr("gossip.streaming.limits.available_memory", lambda: 10**9)
+    monkeypatch.setattr("gossip.loop.limits.available_memory", lambda: 10**9)
     model = torch.nn.ParameterList([torch.empty(size, device="meta")])
     with pytest.raises(GossipError, match=message):
         join(model, torch.optim.AdamW(model.parameters()), steps=1, rule=rule)

@@ -143,7 +143,7 @@ def _measure(
     offers: list[int] = []
     answers: list[int] = []
     own, peer = trainers
-    steps, number = 0, sum(trainer.replica.mixer.statistics().offers for trainer in trainers)
+    steps, number = 0, sum(trainer.replica.counts.offers for trainer in trainers)
     longest_s = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
     began = time.perf_counter()
     while time.perf_counter() < began + seconds or len(offers) <= WARM_UP_EXCHANGES:
@@ -157,7 +157,7 @@ def _measure(
                     break
             clocks["wall"] += time.perf_counter() - at
             clocks["step"] += thread_time() - cpu_at
-            if not trainer.replica.is_finite():
+            if not trainer.store.is_finite():
                 raise SpecError(
                     f"{experiment.name}: it diverged after {trainer.steps} steps; lower train.learning_rate"
                 )
@@ -177,7 +177,7 @@ def _measure(
         with_momentum=with_momentum,
         steps=steps,
         exchanges=len(offers),
-        distance=own.replica.mixer.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
+        distance=own.replica.counts.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
     )
 
 
@@ -186,17 +186,16 @@ def _exchange(
 ) -> tuple[int, int]:
     """One exchange, with both messages encoded and decoded. Returns their sizes on the wire (offer, answer)."""
     began = at = thread_time()
-    request = own.replica.offer(number, blocks, False, with_momentum, bits)
+    request = own.replica.offer(number, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
     picked_s = thread_time() - at
     assert request is not None, "x is finite and nothing is in flight"
-    coder = own.replica.mixer.coder
-    offer = coder.encode_offer(request).body
-    asked = coder.decode_offer(offer)
+    offer = own.replica.encode_offer(request).body
+    asked = peer.replica.decode_offer(offer)
     at = thread_time()
     reply, _ = peer.replica.respond(asked)
     mixed_s = thread_time() - at
-    answer = coder.encode_answer(reply).body
-    taken = coder.decode_answer(answer, own.replica.offered(number))
+    answer = peer.replica.encode_answer(reply).body
+    taken = own.replica.decode_answer(number, answer)
     at = thread_time()
     own.replica.apply(number, taken)
     clocks["trainer"] += picked_s + mixed_s + thread_time() - at

@@ -54,7 +54,7 @@ class FinalAveraging:
         """exchanges: how many the whole model takes. is_streamed: it always ends by download."""
         self.averaged = 0  # exchanges so far
         self.is_cut_short = False  # it has ended at its time limit, with models that differ
-        self.by_download = is_streamed  # the trainer computes the mean (streaming/means.py), and then calls `release`
+        self.by_download = is_streamed  # the trainer computes the mean (loop/means.py), and then calls `release`
         self._is_complete = False
         self._is_released, self._averaged_at = False, -math.inf
         self.exchanges = exchanges

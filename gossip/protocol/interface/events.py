@@ -371,12 +371,12 @@ class ReadFragment:
 
 @dataclass(frozen=True, slots=True)
 class LoadFragment:
-    """Load a donor's fragment into our model. Answered by FragmentLoaded or PayloadUnreadable."""
+    """Check a donor's fragment, and keep it. Answered by FragmentLoaded or PayloadUnreadable."""
 
     peer: bytes
     header: Header
     body: bytes
-    keep: bool = False  # keep a copy, to be compared with another donor's copy of the same fragment
+    keep: bool = False  # keep it beside another donor's copy of the same fragment, to compare them
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,12 +388,17 @@ class CompareDonors:
 
 @dataclass(frozen=True, slots=True)
 class TakeFragments:
-    """Keep a copy of our own model, because the swarm's is about to be loaded over it."""
+    """A download of the swarm's model begins: forget the fragments of any earlier one."""
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptFragments:
+    """Replace our own model by the swarm's, which is complete and trusted."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropFragments:
-    """Restore our own model: the swarm's is not complete, or not trusted."""
+    """Keep our own model: the swarm's is not complete, or not trusted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -468,7 +473,7 @@ class Finish:
 Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
     | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
-    | ReadFragment | LoadFragment | CompareDonors | TakeFragments | DropFragments | Evaluate | TakeShared
-    | TakeSnapshot | RetainClasses
+    | ReadFragment | LoadFragment | CompareDonors | TakeFragments | AcceptFragments | DropFragments | Evaluate
+    | TakeShared | TakeSnapshot | RetainClasses
     | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
 )  # fmt: skip

@@ -160,7 +160,7 @@ class Status:
     relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
     cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
     reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
-    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (streaming/means.py)
+    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
     is_spent: bool = False  # its loop has made all the steps that it may, and waits for the final model
 
     def __post_init__(self) -> None:

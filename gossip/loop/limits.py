@@ -1,4 +1,10 @@
-"""Decides which models are streamed, and refuses those that are too large before anything is allocated for them."""
+"""The three size classes of users' models, and the refusal of those that are too large, before memory is allocated.
+
+class       exchanges work on                   transfers                           the run ends
+small       a copy, synced in one go            8 bits                              with exchanges
+medium      a copy, synced piece by piece       differences from starting weights   by download, in a small swarm
+streamed    the tensors themselves              coarse differences                  by download
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ from gossip.platforms.limits import available_memory
 from gossip.rule import Rule
 from gossip.rule.low_rank import MODEL_MAX
 
+SMALL_MAX = 1 << 19  # values
 STREAMED_ABOVE = MODEL_MAX  # values; a smaller model has a copy, which low-rank averaging needs
 STREAMED_MAX, COPIED_MAX = 16_000_000_000, MODEL_BLOCKS_MAX * BLOCK
 STREAMED_BYTES, COPIED_BYTES = 0.5, 20  # of memory for each value, at most

@@ -1,4 +1,4 @@
-"""Mixers of bad members that lie about their model, to their peers or to newcomers.
+"""Replicas of bad members that lie about their model, to their peers or to newcomers.
 
 Each lie is one that the protocol lets pass: it can be decoded, and peers with a model like the liar's can read it. A
 liar sees its own model and its peers' offers, and does not know the others'.
@@ -21,13 +21,17 @@ from numpy.typing import NDArray
 
 from gossip.codec.answer import Answer
 from gossip.codec.fragment import Fragment
-from gossip.codec.interface import AnyAnswer, AnyOffer
+from gossip.codec.interface import AnyAnswer, Blocks
 from gossip.codec.lattice import LatticeCoder, displacement
+from gossip.codec.momentum import Momentum
 from gossip.codec.offer import Offer
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
-from gossip.mixing.mixer import Mixer, MixStatistics
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.replica import Replica
+from gossip.mixing.statistics import MixStatistics
+from gossip.mixing.store import ParameterStore
 from gossip.rule.low_rank import LowRank, Subspace
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
@@ -43,24 +47,25 @@ EPSILON = 0.1  # of Ipm: what counts is the direction; the shorter the lie, the 
 APART = 3.0  # of Dissensus: so where a quarter of the members are bad, they undo what the others' exchanges do
 
 
-class RandomWeights(Mixer):
+class RandomWeights(Replica):
     """The model is replaced by random weights of its initial size before each exchange."""
 
-    def __init__(self, x: NDArray[np.float32], seed: int, *others: Any) -> None:
-        super().__init__(x, seed, *others)
+    def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
+        super().__init__(store, seed, config)
+        x = store.x
         sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
         self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
 
-    def offer(self, x: NDArray[np.float32], *given: Any, **named: Any) -> AnyOffer | None:
-        x[:] = self._weights
-        return super().offer(x, *given, **named)
+    def _choose(self, count: int, skip_in_flight: bool) -> Blocks:
+        self.store.x[:] = self._weights
+        return super()._choose(count, skip_in_flight)
 
-    def respond(self, x: NDArray[np.float32], *given: Any, **named: Any) -> tuple[AnyAnswer, MixStatistics]:
-        x[:] = self._weights
-        return super().respond(x, *given, **named)
+    def _answer_blocks(self, *given: Any) -> tuple[AnyAnswer, MixStatistics]:
+        self.store.x[:] = self._weights
+        return super()._answer_blocks(*given)
 
 
-class SpoiledDonor(Mixer):
+class SpoiledDonor(Replica):
     """Honest in exchanges. Newcomers get its weights with the wrong signs."""
 
     def fragment(self, *given: Any, **named: Any) -> Fragment | None:
@@ -78,43 +83,46 @@ class FalseProjections(LowRank):
         return False
 
 
-class _Liar(Mixer):
+class _Liar(Replica):
     """Offers other values than its own, and claims other displacements than it made. Its own model stays honest."""
 
     coder: LatticeCoder
 
-    def offer(self, x: NDArray[np.float32], *given: Any, **named: Any) -> Offer | None:
-        offer = super().offer(x, *given, **named)
-        return self._falsified(x, offer) if isinstance(offer, Offer) else None
+    def _offer_blocks(self, blocks: Blocks, bits: int, moments: Momentum | None) -> Offer:
+        return self._falsified(self.store.x, self.coder.offer(self.store.x, blocks, bits, moments))
 
-    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
-        answer, statistics = super().respond(x, offer, *given, **named)
+    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
+        answer, statistics = super()._answer_blocks(offer, *given)
         assert isinstance(answer, Answer)
         most = 2 ** (offer.bits - 1) - 1
-        wanted = np.clip(self._levels(x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -most, most)
+        wanted = np.clip(self._levels(self.store.x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -most, most)
         return replace(answer, levels=(wanted * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
 
-    def apply(self, x: NDArray[np.float32], *given: Any, **named: Any) -> MixStatistics:
+    def _apply_blocks(self, *given: Any) -> MixStatistics:
         """The peer has moved towards a lie, which says nothing about where our own model should go."""
-        x_before, ref_before = x.copy(), self.ref.copy()
-        done = super().apply(x, *given, **named)
-        x[:], self.ref[:] = x_before, ref_before
+        x, ref = self.store.x, self.store.ref
+        x_before, ref_before = x.copy(), ref.copy()
+        done = super()._apply_blocks(*given)
+        x[:], ref[:] = x_before, ref_before
         return done
 
     def _encoded(self, x: NDArray[np.float32], lies: Rows, widths: NDArray[Any], offer: Offer) -> Offer:
         """The offer with `lies` added to x, as far as ranges of these widths allow."""
-        ranges, told = self.ranges.copy(), x.copy()
+        ranges, told = self.coder.ranges.copy(), x.copy()
         ranges[offer.blocks] = np.clip(widths, RANGE_MIN, RANGE_MAX)
         reach = REACH * ranges[offer.blocks][:, None]
         rows = told.reshape(-1, BLOCK)
         rows[offer.blocks] += np.clip(lies, -reach, reach) * (rows[offer.blocks] != 0)
-        exchange.encode(told, ranges, offer.bits, offer.blocks, offer.range_codes, offer.checks, offer.symbols)
+        blocks = offer.blocks
+        exchange.encode(told, blocks, ranges, offer.bits, blocks, offer.range_codes, offer.checks, offer.symbols)
         return offer
 
     def _widest(self, x: NDArray[np.float32], offer: Offer) -> NDArray[Any]:
         """The widest ranges that a peer with a model like ours accepts."""
         sizes = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
-        return ACCEPTED * np.maximum(np.maximum(self.ranges[offer.blocks], self.coder.median), STRAY_SHARE * sizes)
+        return ACCEPTED * np.maximum(
+            np.maximum(self.coder.ranges[offer.blocks], self.coder.median), STRAY_SHARE * sizes
+        )
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         raise NotImplementedError
@@ -127,8 +135,8 @@ class _Liar(Mixer):
         raise NotImplementedError
 
 
-def needs_lattice(kind: type[Mixer]) -> bool:
-    """Whether this mixer falsifies the lattice codec's messages, so that it works with no other."""
+def needs_lattice(kind: type[Replica]) -> bool:
+    """Whether this replica falsifies the lattice codec's messages, so that it works with no other."""
     return issubclass(kind, _Liar)
 
 
@@ -136,8 +144,8 @@ class Flip(_Liar):
     """Displacements have the wrong sign, and are ten times as long."""
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
-        moved = (x - self.ref).reshape(-1, BLOCK)[offer.blocks]
-        return self._encoded(x, (FLIPPED - 1) * moved, ACCEPTED * self.ranges[offer.blocks], offer)
+        moved = (x - self.store.ref).reshape(-1, BLOCK)[offer.blocks]
+        return self._encoded(x, (FLIPPED - 1) * moved, ACCEPTED * self.coder.ranges[offer.blocks], offer)
 
     def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         return FLIPPED * answer.levels.reshape(-1, BLOCK)
@@ -163,8 +171,8 @@ class Fail(Pull):
         offer = super()._falsified(x, offer)
         return offer if self._exchanges_begun % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
 
-    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
-        answer, statistics = super().respond(x, offer, *given, **named)
+    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
+        answer, statistics = super()._answer_blocks(offer, *given)
         self._exchanges_answered += 1
         if self._exchanges_answered % 3 == 0:
             return answer, statistics
@@ -178,23 +186,23 @@ class Fail(Pull):
 class _Observer(_Liar):
     """Claims values made up from those that its peers offered."""
 
-    def __init__(self, x: NDArray[np.float32], seed: int, *others: Any) -> None:
-        super().__init__(x, seed, *others)
+    def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
+        super().__init__(store, seed, config)
         # The mean of peers' values, relative to our own: these move on with every step, about as fast as the others'.
-        self._offsets = np.zeros((self.n_blocks, BLOCK), np.float32)
+        self._offsets = np.zeros((store.blocks, BLOCK), np.float32)
         self._variance = np.zeros_like(self._offsets)  # of peers' values
-        self._seen = np.zeros(self.n_blocks, np.int32)  # offers
+        self._seen = np.zeros(store.blocks, np.int32)  # offers
         self._rng = np.random.default_rng(seed)
         self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `ref` as the present offer found it
 
-    def respond(self, x: NDArray[np.float32], offer: Any, *given: Any, **named: Any) -> tuple[Answer, MixStatistics]:
-        self._ref_before = self.ref.reshape(-1, BLOCK)[offer.blocks]
-        return super().respond(x, offer, *given, **named)
+    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
+        self._ref_before = self.store.ref.reshape(-1, BLOCK)[offer.blocks]
+        return super()._answer_blocks(offer, *given)
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
-        rows, ref = (values.reshape(-1, BLOCK)[offer.blocks] for values in (x, self.ref))
+        rows, ref = (values.reshape(-1, BLOCK)[offer.blocks] for values in (x, self.store.ref))
         lies = self._claimed(rows + self._offsets[offer.blocks], self._deviation(offer), ref, None) - rows
-        return self._encoded(x, lies, WIDER * self.ranges[offer.blocks], offer)
+        return self._encoded(x, lies, WIDER * self.coder.ranges[offer.blocks], offer)
 
     def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         level = displacement(offer.range_codes, offer.bits, 1)[:, None]

@@ -1,0 +1,88 @@
+"""The user's thread, for a model without a copy: between two steps it does the exchanges' work on the tensors.
+
+The node's threads only encode and decode. So an offer or an answer waits for the end of the current step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from gossip.loop.steps import LoopSteps
+from gossip.loop.user_model import UserModel
+from gossip.loop.whole_model import StreamedModel
+from gossip.mixing.config import PolicyConfig
+from gossip.mixing.device_model import DeviceModel
+from gossip.mixing.device_store import DeviceStore
+from gossip.mixing.replica import Replica
+from gossip.training.interface import Where
+
+SAMPLE_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so that invalid numbers are noticed
+
+
+class DeviceSync(LoopSteps):
+    """Owns the `DeviceStore` of a streamed model."""
+
+    store_thread = Where.LOOP
+
+    def __init__(
+        self,
+        model: UserModel,
+        device: DeviceModel,
+        seed: int,
+        steps: int,
+        policy: PolicyConfig,
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(steps, clock)
+        self._device, self._store = device, DeviceStore(device, seed)
+        self.replica = Replica(self._store, seed, policy)
+        self.whole = StreamedModel(model, device, lambda: self.steps, clock)
+        self._is_finite, self._ruled_at = True, steps
+        self._reads, self._read_at_s = self._store.reads, -math.inf
+
+    @property
+    def is_finite(self) -> bool:
+        return self._is_finite
+
+    def on_step(self) -> None:
+        self.wait_while_paused(math.inf)
+        self.do_jobs()  # first: an answer frees the slot for the exchange that this step's report begins
+        self.count()
+        self._sample_if_due()
+
+    def count(self) -> None:
+        super().count()
+        if self.steps >= self.period_ended_at + self.every or self.has_long_steps:
+            self.period_ended_at = self.steps
+            self.news.set()
+
+    def sync_now(self, *, takes_x: bool = False) -> None:
+        self.do_jobs()
+        self._sample_if_due()
+
+    def after_last_step(self) -> None:
+        self.do_jobs()
+
+    def apply_rule(self) -> None:
+        with self.lock:
+            steps, self._ruled_at = self.steps - self._ruled_at, self.steps
+            if steps and self._store.is_finite():
+                self.replica.policy.on_steps(self._store.rule_values, steps, self.progress_at(self.steps))
+
+    def on_download(self) -> None:
+        self.whole.close()
+
+    def _before_jobs(self) -> None:
+        self._device.check()
+        self._device.wait()
+
+    def _sample_if_due(self) -> None:
+        is_due = self.clock() > self._read_at_s + SAMPLE_EVERY_S and not self.whole.is_set_aside
+        if is_due and self._store.reads == self._reads:
+            with self.lock:
+                self._device.check()
+                self._store.read_sample()
+        if self._store.reads != self._reads:
+            self._reads, self._read_at_s = self._store.reads, self.clock()
+            self._is_finite = self._is_finite and self._store.is_finite()

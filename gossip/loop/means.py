@@ -1,0 +1,146 @@
+"""Means of members' models, from downloads: for `swarm.mean()`, and at the end of a run, where all get the same one.
+
+Pairwise averaging would take several passes over a large model, and leave members apart by their rounding errors. Here
+each member also rounds its own difference as the others get it. It then names whose models its mean has, by a digest in
+its status, and stays until all others have done so. Every wait lasts as long as bytes keep moving.
+
+Nothing here sleeps. Whatever takes time yields the seconds to wait, so the simulator runs it in virtual time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+import warnings
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import Any, Protocol, TypeVar
+
+from gossip.codec.body import malformed
+from gossip.codec.difference import is_difference
+from gossip.loop.downloads import Progress, Take
+from gossip.loop.steps import LoopSteps
+from gossip.protocol.interface.messages import START_DIGEST_BYTES, FragmentRequest, Phase, Purpose, Status
+from gossip.transfer.files import Bodies
+from gossip.transfer.transfer import ModelTransfer
+
+ASKED_MAX = 8  # members whose models make a mean: with more, it hardly changes
+STALLED_S, STALLED_STEPS = 120.0, 10  # without progress: another member may be in a long step, or evaluate its model
+POLL_S = 0.1
+
+Result = TypeVar("Result")
+Waits = Generator[float, None, Result]  # yields the seconds to wait before it goes on
+
+
+class Peers(Protocol):
+    """The node, as the user's thread needs it for a mean. node.py describes these methods."""
+
+    key: bytes
+    ends_by_download: bool
+    notify: Callable[[str], object]
+
+    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
+    def set_status(self, **fields: Any) -> None: ...
+    def end_run(self) -> Waits[bool]: ...
+    def download(
+        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+    ) -> Waits[None]: ...
+
+
+def wait_for(waits: Waits[Any]) -> None:
+    """Run it to its end in real time."""
+    with closing(waits):
+        for seconds in waits:
+            time.sleep(seconds)
+
+
+@contextmanager
+def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_s: float) -> Iterator[int]:
+    """See `LoopMember.mean`. For the user's thread, in real time."""
+    deadline, requests = sync.clock() + within_s, transfer.requests(Purpose.MEAN)
+    if not (members := list(peers.statuses())[:ASKED_MAX]):
+        yield 1
+        return
+
+    def take(member: bytes, index: int, body: bytes) -> None:
+        transfer.decode(index, body)
+        bodies.put(member, index, body)
+
+    # Our model is set aside first, so that members who ask for it meanwhile get it from the copy.
+    with closing(transfer.new_bodies()) as bodies, sync.whole.set_aside() as own:
+        wait_for(peers.download(members, requests, take, lambda: sync.clock() < deadline))
+        sync.whole.write(transfer.mean_of(bodies, members, own))
+        yield 1 + sum(bodies.count(member) == len(requests) for member in members)
+
+
+class FinalMean:
+    """For the user's thread, after its last step. It does no exchanges meanwhile, so the model stays as it is."""
+
+    def __init__(self, transfer: ModelTransfer, sync: LoopSteps, peers: Peers) -> None:
+        self._transfer, self._peers, self._sync = transfer, peers, sync
+        self._progress = Progress(peers.notify, STALLED_S + STALLED_STEPS * sync.step_s, sync.clock)
+        self._requests = transfer.requests(Purpose.FINAL)
+
+    def run(self) -> Waits[None]:
+        """End the node, and give the model the mean. Warns if the members' models may differ."""
+        transfer, peers, sync = self._transfer, self._peers, self._sync
+        sync.sync_now()
+        with closing(transfer.new_bodies()) as bodies:
+            with sync.whole.constant():
+                transfer.is_final = True
+                yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
+                others = peers.statuses()
+                made = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
+                sources = sorted((key for key in made if made[key]), key=lambda key: (-made[key], key))[:ASKED_MAX]
+                if others:
+                    yield from self._gather(bodies, sources)
+                whole = sorted(key for key in sources if bodies.count(key) == len(self._requests))
+                digest = hashlib.sha256(b"".join(whole)).digest()[:START_DIGEST_BYTES]
+                peers.set_status(final_mean=digest)
+                yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
+                last = peers.statuses(or_gone=True)
+                yield from peers.end_run()  # first: nobody may be sent the mean as our own model
+            others |= {key: status for key, status in last.items() if status.final_mean}  # they have not waited for us
+            differing = sum(not whole or key not in last or last[key].final_mean != digest for key in others)
+            if has_mean := bool(whole) and not (differing and whole == [peers.key]):
+                sync.whole.write(transfer.mean_of(bodies, whole))
+            else:
+                sync.sync_now()  # members of version 0.4.0 end with exchanges
+        if not differing and others and len(whole) < len(sources):
+            peers.notify(f"the final mean has only {len(whole)} of {len(sources)} members' models")
+        if differing:
+            held = f"the mean of {len(whole)} of {len(sources)} models" if has_mean else "its own model"
+            warnings.warn(
+                f"the final averaging is incomplete: this member has {held}, and {differing} of the other "
+                f"{len(others)} may have a different one. Members have left, could not be reached, stayed in their "
+                "`with` block, or need a newer gossip. To have one model, copy one member's to the others",
+                stacklevel=6,
+            )
+
+    def _gather(self, bodies: Bodies, sources: list[bytes]) -> Waits[None]:
+        own, others, taken = self._peers.key, [key for key in sources if key != self._peers.key], 0
+
+        def take(member: bytes, index: int, body: bytes) -> None:
+            nonlocal taken
+            if not is_difference(body):
+                raise malformed("a fragment in 8 bits, which would round away what was learnt")
+            self._transfer.decode(index, body)
+            bodies.put(member, index, body)
+            taken += 1
+
+        def goes_on() -> bool:
+            share = taken / len(others) / len(self._requests)
+            notice = f"{share:.0%} of the others' updates are here" if share else "waiting for the others' loops to end"
+            return self._progress.goes_on(share, f"final averaging: {notice}")
+
+        yield from self._peers.download(others, self._requests, take, goes_on)
+        for request in self._requests if own in sources else ():
+            if (encoded := self._transfer.encode(request)) is not None:
+                bodies.put(own, request.index, encoded.body)
+
+    def _wait(self, what: str, is_done: Callable[[Status], bool]) -> Waits[None]:
+        while late := [status for status in self._peers.statuses().values() if not is_done(status)]:
+            state = what, len(late), self._transfer.served, late[0].bytes_received >> 21
+            if not self._progress.goes_on(state, f"final averaging: waiting for {len(late)} of the members {what}"):
+                return
+            yield POLL_S

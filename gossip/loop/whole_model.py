@@ -1,0 +1,206 @@
+"""Reads and writes all of a user's model, for transfers: others download it, and it holds a mean or a donor's model.
+
+Downloads are served on the node's threads. These read tensors in CPU memory directly, and otherwise a copy that the
+user's thread has made.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+
+import numpy as np
+
+from gossip.codec.interface import Blocks, Vector
+from gossip.kernels.blocks import BLOCK
+from gossip.loop.mirror import Mirror
+from gossip.loop.user_model import UserModel
+from gossip.mixing.device_model import DeviceModel
+from gossip.transfer.files import Read, Snapshot
+from gossip.transfer.transfer import Fragments, assembled, rows_reader
+
+SNAPSHOT_SHARE = 0.02  # of the loop's time that writing snapshots for a download may take
+SNAPSHOT_IDLE_S = 15.0  # without a request, until a snapshot is deleted; a refused newcomer asks again within 10
+
+
+class WholeModel(ABC):
+    """Methods are for the user's thread, except `shared`."""
+
+    def __init__(self, model: UserModel) -> None:
+        self._model = model
+        self.is_set_aside = False  # the tensors hold another model for now
+        self._held: Read | None = None  # a copy that is shared in place of the tensors
+        self._sharing = threading.Lock()  # for `_held`, and while it is read
+
+    @abstractmethod
+    def read(self, blocks: Blocks) -> Vector:
+        """The model as exchanges see it, float32[n, BLOCK]."""
+
+    @abstractmethod
+    def write(self, fragments: Fragments) -> None:
+        """Put another model into the tensors. Exchanges do not notice."""
+
+    def open(self, start: Snapshot) -> None:  # noqa: B027
+        """The member has its starting weights, in its run folder."""
+
+    def refresh_shared(self) -> None:  # noqa: B027
+        """Make the copy that downloads wait for, or delete one that they no longer need."""
+
+    def close(self) -> None:  # noqa: B027
+        """No more downloads are served."""
+
+    def shared(self, blocks: Blocks) -> Vector | None:
+        """Consecutive blocks of our own model, on any thread; None until the user's thread has made a copy."""
+        with self._sharing:
+            return self._held(blocks) if self._held else self._shared_now(blocks)
+
+    @contextmanager
+    def set_aside(self) -> Iterator[Read]:
+        """Within this context the tensors may hold another model. `as` reads our own, which is then restored."""
+        with self._holding() as own:
+            self.is_set_aside, is_wanted = True, True
+            try:
+                yield own
+            except GeneratorExit:  # the context was dropped, not left: the user has loaded another model, which stays
+                is_wanted = False
+                raise
+            finally:
+                if is_wanted:
+                    self.write((blocks, own(blocks)) for blocks in self._model.form.fragments())
+                self.is_set_aside = False
+
+    def constant(self) -> AbstractContextManager[object]:
+        """Within this context every download gets the same values, as long as the tensors stay as they are."""
+        return self._holding() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
+
+    @contextmanager
+    def _holding(self) -> Iterator[Read]:
+        with self._copy() as own:
+            with self._sharing:
+                before, self._held = self._held, own
+            try:
+                yield own
+            finally:
+                with self._sharing:
+                    self._held = before
+
+    def _peek(self, blocks: Blocks) -> Vector | None:
+        values = self._model.tensors.peek(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
+        return None if values is None else values.reshape(-1, BLOCK)
+
+    @abstractmethod
+    def _shared_now(self, blocks: Blocks) -> Vector | None: ...
+
+    @abstractmethod
+    def _copy(self) -> AbstractContextManager[Read]:
+        """A copy of the tensors as they are now."""
+
+
+class CopiedModel(WholeModel):
+    """A model with a mirror. `is_ahead`: the mirror has the swarm's model, and the tensors do not have it yet."""
+
+    def __init__(self, model: UserModel, mirror: Mirror, lock: threading.RLock, is_ahead: Callable[[], bool]) -> None:
+        super().__init__(model)
+        self._mirror, self._lock, self._is_ahead = mirror, lock, is_ahead
+        self._own: Vector | None = None
+
+    def read(self, blocks: Blocks) -> Vector:
+        return rows_reader(self._mirror.copy)(blocks)
+
+    def write(self, fragments: Fragments) -> None:
+        values = assembled(fragments, np.empty_like(self._mirror.copy))
+        if self.is_set_aside and self._own is not None:
+            self.keep_statistics(values, self._own)
+        self._mirror.write(values)
+
+    def keep_statistics(self, x: Vector, own: Vector) -> None:
+        """Where a norm's statistics in x are our own but for a download's 8 bits, put ours there.
+
+        A frozen layer would never recover from that rounding, which turns small variances into 0.
+        """
+        for spans in () if self._model.sends_differences else self._model.running_variances:
+            places = np.r_[spans]
+            blocks, block_of = np.unique(places // BLOCK, return_inverse=True)
+            steps = np.abs(x.reshape(-1, BLOCK)[blocks]).max(1) / 127
+            if (np.abs(x[places] - own[places]) <= steps[block_of]).all():
+                x[places] = own[places]
+
+    def _shared_now(self, blocks: Blocks) -> Vector:
+        values = None if self._is_ahead() else self._peek(blocks)
+        return self.read(blocks) if values is None else values
+
+    @contextmanager
+    def _copy(self) -> Iterator[Read]:
+        with self._lock:
+            self._own = self._mirror.read()
+        try:
+            yield rows_reader(self._own)
+        finally:
+            self._own = None
+
+
+class StreamedModel(WholeModel):
+    """A model without a mirror. Its copies are files in the run folder."""
+
+    def __init__(
+        self, model: UserModel, device: DeviceModel, steps: Callable[[], int], clock: Callable[[], float]
+    ) -> None:
+        super().__init__(model)
+        self._device, self._steps, self._clock = device, steps, clock
+        self._folder = Path()
+        self._snapshot: Snapshot | None = None  # what downloads get of a model on a GPU
+        self._is_start = False  # that is the file of the starting weights
+        self._snapshot_steps, self._renew_at, self._asked_at = 0, 0.0, -math.inf
+
+    def read(self, blocks: Blocks) -> Vector:
+        return self._device.read([blocks])[0]
+
+    def write(self, fragments: Fragments) -> None:
+        self._device.check()
+        for blocks, values in fragments:
+            self._device.write(blocks, values)
+
+    def open(self, start: Snapshot) -> None:
+        """A founder that waits for others before its first step can give them its starting weights."""
+        self._folder = start.path.parent
+        if start.is_new:
+            self._snapshot, self._is_start, self._snapshot_steps = start, True, self._steps()
+
+    def refresh_shared(self) -> None:
+        now = self._clock()
+        is_wanted, is_old = now < self._asked_at + SNAPSHOT_IDLE_S, self._steps() != self._snapshot_steps
+        if self._snapshot is not None and is_old and (not is_wanted or now > self._renew_at):
+            self.close()
+        if is_wanted and self._snapshot is None and self._held is None:
+            self._snapshot, self._snapshot_steps = self._written("shared.weights"), self._steps()
+            self._renew_at = now + (self._clock() - now) / SNAPSHOT_SHARE
+
+    def close(self) -> None:
+        """Also when the model was replaced: the next download gets a new snapshot."""
+        with self._sharing:
+            if self._snapshot is not None and not self._is_start:
+                self._snapshot.path.unlink(missing_ok=True)
+            self._snapshot, self._is_start = None, False
+
+    def _shared_now(self, blocks: Blocks) -> Vector | None:
+        if (values := self._peek(blocks)) is not None:
+            return values
+        self._asked_at = self._clock()
+        return None if self._snapshot is None else self._snapshot.read(blocks)
+
+    @contextmanager
+    def _copy(self) -> Iterator[Read]:
+        own = self._written("own.weights")
+        try:
+            yield own.read
+        finally:
+            own.path.unlink(missing_ok=True)
+
+    def _written(self, name: str) -> Snapshot:
+        self._device.check()
+        (path := self._folder / name).unlink(missing_ok=True)
+        return Snapshot(self._model.form, self.read, path)

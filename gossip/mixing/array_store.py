@@ -1,0 +1,166 @@
+"""A parameter store of one NumPy vector: the built-in trainer's parameters, or the copy of a user's model.
+
+All blocks are always at hand, so opening some costs nothing. Beside the model it keeps `ref`, 4 bytes for each value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.codec.interface import Blocks, Codec, Coder, Vector
+from gossip.codec.offer import MODEL_BLOCKS_MAX
+from gossip.codec.projections import Tensor
+from gossip.errors import InvariantError
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.frozen import Frozen
+from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.store import Moments, ParameterStore, is_finite
+from gossip.rule import Layout
+from gossip.rule.low_rank import MODEL_MAX
+
+# Blocks whose drift is measured for one offer: 4 million parameters, which takes some 2 ms. In a larger model the rest
+# keep their last measured drift: measuring all of 125 million parameters takes as long as a step.
+SURVEYED_MAX = 16_384
+
+
+class OptimizerState(Protocol):
+    """An optimizer's state, as far as exchanges and newcomers need it. Its arrays are as long as x."""
+
+    @property
+    def arrays(self) -> dict[str, Vector]: ...
+    @property
+    def momentum(self) -> Vector | None:
+        """The state that newcomers are given; None if this optimizer has none."""
+
+    @property
+    def has_second_moments(self) -> bool: ...
+    @property
+    def second_moments(self) -> SecondMoments | None:
+        """Adam's, which exchanges may average, but newcomers are not given; None before the first step."""
+
+    def on_foreign_x(self) -> None:
+        """Part of x was loaded from another node: reset the state that it does not send."""
+
+
+class PlainMoments:
+    """The `OptimizerState` of an optimizer that is not ours: only the moments that exchanges may average."""
+
+    def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
+        self.momentum, self.has_second_moments = momentum, squares is not None
+        self.second_moments = None if squares is None else SecondMoments(squares)
+        self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum}
+
+    def on_foreign_x(self) -> None:
+        """That optimizer keeps its state."""
+
+
+class ArrayStore(ParameterStore):
+    """The whole model in CPU memory. Its owner may train x in place between two calls."""
+
+    def __init__(
+        self,
+        x: Vector,
+        optimizer: OptimizerState | None = None,
+        frozen: Frozen | None = None,
+        *,
+        shares_momentum: bool = True,
+        running_variances: Sequence[tuple[slice, slice]] = (),
+        tensors: Sequence[Tensor] = (),
+        buffers: Sequence[slice] = (),
+    ) -> None:
+        """Wrap a vector, without copying it.
+
+        Args:
+            x: float32[n * BLOCK], padded with zeros. It is changed in place, and never replaced.
+            optimizer: The state of what trains it.
+            frozen: Parameters that exchanges must not change.
+            shares_momentum: Whether exchanges may average the optimizer's momentum, if it has any.
+            running_variances: Where x has the means and the variances of each batch normalisation.
+            tensors: The model's arrays, for low-rank averaging. Without them only blocks are exchanged.
+            buffers: Where x has other values that no optimizer trains.
+
+        Raises:
+            InvariantError: If x is not of that form, or too large.
+        """
+        if x.dtype != np.float32 or x.ndim != 1 or x.size % BLOCK or not 0 < x.size <= MODEL_BLOCKS_MAX * BLOCK:
+            raise InvariantError(f"a store of {x.dtype}{x.shape}: expected float32[n * {BLOCK}]")
+        self.x, self.ref, self.blocks = x, x.copy(), x.size // BLOCK
+        self.frozen = frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
+        self.exchanged, self.frozen_blocks = frozen.exchanged, frozen.blocks
+        self.variances = RunningVariances(running_variances)
+        self.statistics = [span for both in running_variances for span in both]
+        self._optimizer = optimizer = optimizer or PlainMoments()
+        self.shares_momentum = shares_momentum and optimizer.momentum is not None
+        self.has_second_moments = optimizer.has_second_moments
+        projected = [
+            tensor
+            for tensor in (tensors if x.size <= MODEL_MAX else ())
+            if not any(span.start <= tensor.start < span.stop for span in frozen.spans)
+        ]
+        self.layout = Layout(
+            self.blocks,
+            [*self.statistics, *buffers, *frozen.spans],
+            tensors=projected,
+            exchanged=frozen.exchanged // BLOCK,
+            is_adam=self.has_second_moments,
+        )
+        self._every_block = np.arange(self.blocks, dtype=np.int32)
+        self._surveyed = 0  # blocks measured since `survey` last began with the first
+
+    def coder(self, codec: Codec, seed: int) -> Coder:
+        return codec.coder(self.ref, seed)
+
+    def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
+        """Measures all blocks at first, and later the next SURVEYED_MAX. An offer chooses among all."""
+        due = self._every_block
+        if not coder.needs_survey:
+            due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
+        coder.measure(self.x, drift, due)
+        self._surveyed = (self._surveyed + due.size) % self.blocks
+        if not self._surveyed:
+            coder.on_surveyed()
+        return slice(0, self.blocks)
+
+    @contextmanager
+    def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
+        with self.frozen.held(self.x, self.ref):
+            yield self.moments if with_moments else None
+
+    def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
+        if blocks[0] == 0:
+            self._optimizer.on_foreign_x()
+        span = slice(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
+        self.x[span] = self.ref[span] = values.ravel()
+        if (own := self.momentum) is not None:
+            own[span] = 0.0 if momentum is None else momentum.ravel()
+        self._surveyed = 0
+
+    def is_finite(self) -> bool:
+        return is_finite(self.x)
+
+    @property
+    def momentum(self) -> Vector | None:
+        return self._optimizer.momentum
+
+    @property
+    def moments(self) -> Moments:
+        return self._optimizer.momentum if self.shares_momentum else self._optimizer.second_moments
+
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        return {"x": self.x, **self._optimizer.arrays, "ref": self.ref}
+
+    def reset_optimizer(self, blocks: Sequence[int]) -> None:
+        for array in self._optimizer.arrays.values():
+            array.reshape(-1, BLOCK)[list(blocks)] = 0.0
+
+    def revert(self) -> None:
+        np.copyto(self.x, self.ref)
+        if (momentum := self.momentum) is not None:
+            momentum[:] = 0.0

@@ -1,0 +1,81 @@
+"""What `DeviceStore` asks of the library that holds a large model. torch/device.py implements it for PyTorch.
+
+The model is one vector in blocks, with its trained values first. Arguments and results are NumPy arrays, so they are
+all that crosses between the CPU and the device. `blocks` are int32[n], ascending, with n > 0. Values that belong to no
+tensor read as 0, and are not written.
+
+Only the thread of the user's loop calls these methods, between two of its steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import numpy as np
+
+from gossip.codec.interface import Blocks, Vector
+from gossip.kernels.blocks import BLOCK
+
+SKETCH = 8  # sums for each block: a drift is known to about a quarter
+SUMMED = BLOCK // SKETCH  # consecutive values in each sum
+# The sign of each value in its sum. The first one of every sum is positive, which `DeviceStore` relies on.
+SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH, SUMMED))
+SIGNS[:, 0] = 1
+
+
+def sketch_of(rows: Vector) -> Vector:
+    """The count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH].
+
+    The squared distance between two sketches is an unbiased estimate of that between their blocks.
+    """
+    return np.asarray(np.einsum("nsv,sv->ns", rows.reshape(-1, SKETCH, SUMMED), SIGNS))
+
+
+class DeviceModel(Protocol):
+    """A model that stays where its owner trains it."""
+
+    blocks: int
+    trained_blocks: int  # the rest holds buffers
+    resolution: float  # the machine epsilon of its coarsest type
+    is_bfloat16: bool  # all of it
+    has_second_moments: bool  # Adam trains it
+
+    def begin(self, seed: int) -> None:
+        """Prepare for exchanges. `seed` is for stochastic rounding."""
+
+    def check(self) -> None:
+        """Find the tensors again, after a step. Raises SpecError where the user has replaced them."""
+
+    def wait(self) -> None:
+        """Wait for the loop's queued work on the device, so that it does not count as the cost of an exchange."""
+
+    def sketch(self, first: int, end: int) -> Vector:
+        """`sketch_of` the blocks from `first` to before `end`, computed on the device. One blocking transfer."""
+
+    def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
+        """Copy blocks to the CPU, all in one blocking transfer.
+
+        Args:
+            values: Sets of blocks of the model.
+            squares: Sets of blocks of Adam's second moments, which are 0 where it has none yet.
+
+        Returns:
+            A float32[n, BLOCK] for each set, in this order. The caller may change them.
+        """
+
+    def add(self, blocks: Blocks, change: Vector) -> None:
+        """Add float32[n, BLOCK] to the model, without waiting for the device.
+
+        Types of two bytes are rounded stochastically, and float64 keeps its digits. Running variances are widened as in
+        running_variances.py. The caller does not use `change` afterwards.
+        """
+
+    def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
+        """The same for Adam's second moments, which stay above the bound of second_moments.py."""
+
+    def write(self, blocks: Blocks, values: Vector) -> None:
+        """Replace blocks of the model by float32[n, BLOCK]; running variances by at least 0. It may block.
+
+        A float64 value that rounds to the given one stays as it is.
+        """

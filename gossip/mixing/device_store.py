@@ -1,0 +1,145 @@
+"""A parameter store for a large model that stays in its owner's tensors, perhaps on a GPU, and is never copied whole.
+
+Opening blocks fetches them in one transfer, and closing them adds to the tensors what has changed. In place of `ref`,
+each block keeps a sketch of 32 bytes from when it was last mixed. Offers go through the model slice by slice, as in
+Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512). The update rule sees an evenly spread sample of the blocks.
+
+It works only with the lattice codec, and without low-rank averaging, which reads whole tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import numpy as np
+
+from gossip.codec.interface import Blocks, Codec, Coder, Mask, Vector
+from gossip.codec.lattice import Lattice, LatticeCoder
+from gossip.codec.offer import BITS, offer_blocks_max
+from gossip.errors import InvariantError
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.device_model import SUMMED, DeviceModel, sketch_of
+from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.store import Moments, ParameterStore, is_finite
+from gossip.mixing.update import Update
+from gossip.rule import Layout
+
+SLICE_OFFERS = 3  # a slice has so many times the blocks of an offer; more choose better, and take more time to survey
+RULE_SAMPLE = 128  # blocks that the rule sees
+MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
+
+
+class DeviceStore(ParameterStore):
+    """Only the thread that trains the model may call it, between two steps, except for what the rule sees."""
+
+    shares_momentum = False
+
+    def __init__(self, model: DeviceModel, seed: int) -> None:
+        """Read the whole model once, to sketch it. `seed` is for stochastic rounding, and picks the first slice."""
+        model.begin(seed)
+        self.model, self.blocks, self.exchanged = model, model.blocks, model.blocks * BLOCK
+        self.frozen_blocks = np.zeros(model.blocks, np.bool_)
+        self.has_second_moments = model.has_second_moments
+        # A mean and its variance may lie in different blocks, so `model.add` widens the variances.
+        self.variances = RunningVariances([])
+        has_buffers = model.trained_blocks < model.blocks
+        self.statistics = [slice(model.trained_blocks * BLOCK, self.exchanged)] if has_buffers else []
+        self.x, self.ref = np.zeros((2, min(model.blocks, offer_blocks_max(BITS[0], False)) * BLOCK), np.float32)
+        self._open = np.zeros(0, np.int32)
+        self._sketches = _finite(model.sketch(0, model.blocks))
+        self._next = int(np.random.default_rng(seed).integers(model.blocks))  # else all would offer the same blocks
+        self._stride = model.trained_blocks // RULE_SAMPLE | 1
+        self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
+        stride = model.trained_blocks // MOMENTS_SAMPLE | 1
+        self._moments_blocks = np.arange(0, model.trained_blocks, stride, dtype=np.int32)
+        self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
+        self.reads = 0  # how often the rule's sample has been fetched
+        self.read_sample()
+
+    def coder(self, codec: Codec, seed: int) -> Coder:
+        if not isinstance(codec, Lattice):
+            raise InvariantError(f"the codec {codec.name} needs the whole model as one vector")
+        self._coder = LatticeCoder(self.ref, self.blocks, self.rows_of)
+        return self._coder
+
+    def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
+        """Estimates the drift in the next slice, and an offer chooses within that."""
+        coder.on_surveyed()
+        first = self._next if SLICE_OFFERS * offered < self.blocks else 0
+        end = min(self.blocks, first + SLICE_OFFERS * offered)
+        if offered:
+            self._next = end % self.blocks
+            with np.errstate(over="ignore", invalid="ignore"):
+                moved = np.square(self.model.sketch(first, end) - self._sketches[first:end]).sum(1)
+            drift[first:end] = np.where(np.isfinite(moved), moved, -1.0)
+        return slice(first, end)
+
+    @contextmanager
+    def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
+        wanted = [blocks, self._moments_blocks] if with_moments and self.has_second_moments else []
+        before, sample, *squares = self.model.read([blocks, self._rule_blocks], wanted)
+        self._take_sample(sample)
+        self._open = blocks
+        x, ref = (vector[: before.size].reshape(-1, BLOCK) for vector in (self.x, self.ref))
+        x[:] = ref[:] = before
+        with np.errstate(over="ignore", invalid="ignore"):
+            # Now ref has the sketch that the block had when it was last mixed, and |x - ref| estimates the drift.
+            ref[:, ::SUMMED] -= sketch_of(before) - self._sketches[blocks]
+            # Members that keep the same value in a coarse type differ in its last digit.
+            sizes = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
+            self._coder.allow(blocks, _finite(sizes * np.float32(self.model.resolution / 2)))
+        moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
+        yield moments
+        with np.errstate(over="ignore", invalid="ignore"):
+            self._sketches[blocks] = _finite(sketch_of(ref))
+            _add_change(self.model.add, blocks, before, x)
+            if moments is not None:
+                _add_change(self.model.add_to_squares, blocks, squares[0], moments.squares.reshape(-1, BLOCK))
+
+    def rows_of(self, blocks: Blocks) -> Blocks:
+        return self._open.searchsorted(blocks).astype(np.int32)
+
+    def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
+        """The owner's optimizer keeps its state."""
+        self.model.write(blocks, values)
+        self._sketches[blocks] = _finite(self.model.sketch(int(blocks[0]), int(blocks[-1]) + 1))
+
+    # -- What the rule sees --------------------------------------------------------------------------
+
+    def read_sample(self) -> None:
+        """Fetch the rule's sample now. Opening any blocks does so too."""
+        self._take_sample(self.model.read([self._rule_blocks])[0])
+
+    def _take_sample(self, rows: Vector) -> None:
+        self._sample = rows.flatten()
+        self.reads += 1
+
+    def is_finite(self) -> bool:
+        return is_finite(self._sample)
+
+    @property
+    def rule_values(self) -> Vector:
+        return self._sample
+
+    def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
+        peer, blocks, levels, by, length = update
+        seen = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
+        return Update(peer, blocks[seen] // self._stride, levels[seen], by[seen], length), failed[seen]
+
+
+def _add_change(add: Callable[[Blocks, Vector], None], blocks: Blocks, before: Vector, after: Vector) -> None:
+    """Call `add` with the blocks that have changed and are finite, if there are any. Overwrites `before`."""
+    change = np.subtract(after, before, out=before)
+    has_changed = np.einsum("ij,ij->i", change, change) >= 0.0  # not NaN
+    has_changed &= change.any(1)
+    if has_changed.all():
+        add(blocks, change)
+    elif has_changed.any():
+        add(blocks[has_changed], change[has_changed])
+
+
+def _finite(values: Vector) -> Vector:
+    """With 0 for what is not finite, so that a block can be used again once its owner has repaired it."""
+    return np.nan_to_num(values, copy=False, posinf=0.0, neginf=0.0)

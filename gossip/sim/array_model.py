@@ -1,0 +1,52 @@
+"""A user's model as one NumPy vector, so that fault trials run both parameter stores without PyTorch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from gossip.codec.interface import Blocks, Vector
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.device_model import sketch_of
+
+
+class ArrayModel:
+    """The `DeviceModel` of a flat float32 vector of whole blocks, which its owner trains in place.
+
+    Args:
+        x: The model. All of it is trained.
+        squares: Adam's second moments, as long; None for another optimizer.
+    """
+
+    resolution, is_bfloat16 = float(np.finfo(np.float32).eps), False
+
+    def __init__(self, x: Vector, squares: Vector | None = None) -> None:
+        self._x = x.reshape(-1, BLOCK)
+        self._squares = (np.zeros_like(x) if squares is None else squares).reshape(-1, BLOCK)
+        self.blocks = self.trained_blocks = len(self._x)
+        self.has_second_moments = squares is not None
+
+    def begin(self, seed: int) -> None:
+        """Nothing is rounded."""
+
+    def check(self) -> None:
+        """The vector is never replaced."""
+
+    def wait(self) -> None:
+        """No work is queued."""
+
+    def sketch(self, first: int, end: int) -> Vector:
+        return sketch_of(self._x[first:end])
+
+    def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
+        return [*(self._x[blocks] for blocks in values), *(self._squares[blocks] for blocks in squares)]
+
+    def add(self, blocks: Blocks, change: Vector) -> None:
+        self._x[blocks] += change
+
+    def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
+        self._squares[blocks] = np.maximum(self._squares[blocks] + change, 0.0)
+
+    def write(self, blocks: Blocks, values: Vector) -> None:
+        self._x[blocks] = values

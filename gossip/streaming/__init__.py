@@ -1,1 +1,0 @@
-"""A large model in a swarm without a copy of it: exchanges work on one slice at a time, where its tensors are."""

@@ -1,0 +1,110 @@
+"""Keeps on the disk whatever is as large as the model, and reads it one fragment at a time."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import shutil
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, NamedTuple
+
+import numpy as np
+
+from gossip.codec.fragment import blocks_in, fragment_count
+from gossip.codec.interface import Blocks, Vector
+from gossip.errors import SpecError, cause
+from gossip.kernels.blocks import BLOCK
+from gossip.protocol.interface.messages import START_DIGEST_BYTES
+
+ADVICE = "free some space, or give join another folder"
+
+Read = Callable[[Blocks], Vector]  # a model's values in consecutive blocks, float32[n, BLOCK]
+
+
+class ModelForm(NamedTuple):
+    """What files and differences need to know of a model."""
+
+    blocks: int
+    trained_blocks: int  # the rest holds buffers
+    is_bfloat16: bool  # all of it
+
+    def fragments(self) -> Iterator[Blocks]:
+        """The blocks of each fragment in turn."""
+        return (blocks_in(self.blocks, index) for index in range(fragment_count(self.blocks)))
+
+
+class Snapshot:
+    """A model's values in a file: little-endian float32, or their upper halves for bfloat16. Any thread may read it."""
+
+    def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
+        """Write the file, unless a complete one is there. Raises SpecError."""
+        self.form, self.path, self._width = form, path, 2 if form.is_bfloat16 else 4
+        size = form.blocks * BLOCK * self._width
+        self.is_new = not (path.exists() and path.stat().st_size == size)  # so it has the values that `read` gives
+        if not self.is_new:
+            return
+        if size > (free := shutil.disk_usage(path.parent).free):
+            raise SpecError(
+                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {ADVICE}"
+            )
+        with _writing(path), path.open("wb") as file:
+            for blocks in form.fragments():
+                words = read(blocks).view(np.uint32)
+                file.write((words >> 32 - 8 * self._width).astype(f"<u{self._width}").data)
+
+    def read(self, blocks: Blocks) -> Vector:
+        """Consecutive blocks, float32[n, BLOCK]."""
+        words = np.frombuffer(self._bytes(blocks), f"<u{self._width}").astype(np.uint32)
+        words <<= 32 - 8 * self._width
+        return words.view(np.float32).reshape(-1, BLOCK)
+
+    def digest(self, blocks: Blocks) -> bytes:
+        return hashlib.sha256(self._bytes(blocks)).digest()[:START_DIGEST_BYTES]
+
+    def _bytes(self, blocks: Blocks) -> bytes:
+        with self.path.open("rb") as file:
+            file.seek(int(blocks[0]) * BLOCK * self._width)
+            return file.read(blocks.size * BLOCK * self._width)
+
+
+class Bodies:
+    """Fragments as members have sent them, in a temporary file of `folder`, or without one in memory."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._places: dict[int, dict[bytes, tuple[int, int]]] = {}  # offset and length, by fragment and member
+        self._folder, self._lock = folder, threading.Lock()
+        with _writing(folder):
+            self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder) if folder else io.BytesIO()  # noqa: SIM115
+
+    def put(self, member: bytes, fragment: int, body: bytes, *, replaces: bool = False) -> None:
+        """replaces: forget what other members have sent of this fragment. Raises SpecError where the disk is full."""
+        with self._lock, _writing(self._folder):
+            if replaces:
+                self._places.pop(fragment, None)
+            self._places.setdefault(fragment, {})[member] = self._file.seek(0, 2), self._file.write(body)
+
+    def get(self, member: bytes, fragment: int) -> bytes | None:
+        if (place := self._places.get(fragment, {}).get(member)) is None:
+            return None
+        with self._lock:
+            self._file.seek(place[0])
+            return self._file.read(place[1])
+
+    def count(self, member: bytes) -> int:
+        """How many fragments there are from this member."""
+        return sum(member in members for members in self._places.values())
+
+    def close(self) -> None:
+        self._file.close()
+
+
+@contextmanager
+def _writing(path: Path | None) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SpecError(f"{path}: cannot be written ({cause(error)}); {ADVICE}") from error
