@@ -37,8 +37,8 @@ from simulated import mean_sent, simulation_of
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError, SpecError
-from gossip.mixing.mixer import Mixer
 from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.replica import Replica
 from gossip.mixing.trust import Trust
 from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
 from gossip.sim.tuning import SHIPPED, Tuning
@@ -50,7 +50,7 @@ from gossip.util.overrides import parse_overrides, with_overrides
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NOBODY, NEEDS_CHURN = "none", "donor"
 DEFENCE = (
-    (Mixer, "_follow"),
+    (Replica, "_follow"),
     (Trainer, "_find_common_gradient"),
     (Trust, "on_own_loss"),
     (ExchangePolicy, "accepts_low_rank"),
@@ -95,8 +95,8 @@ def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
     """What makes the simulator's trainers, as if each member had brought its shard, and had got the others' parcels."""
     usual = Training._trainer
 
-    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
-        made = usual(workload, shard, order_seed, replace(dataset, is_own=True))
+    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *others: Any) -> Trainer:
+        made = usual(workload, shard, order_seed, replace(dataset, is_own=True), *others)
         for other in set(range(swarm.nodes)) - {shard}:
             rows = workload._experiment.indices_of(other, workload.dataset.train_labels)
             images, labels = workload.dataset.train_images[rows], workload.dataset.train_labels[rows]

@@ -71,7 +71,7 @@ def in_a_swarm(swarm: str, class_weights: str, seed: int) -> Row:
     changes = {"train.class_weights": class_weights, "train.weight_decay": WEIGHT_DECAY, "train.samples": 30_000}
     members, experiment = MEMBERS[swarm], experiment_for(table_file([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
 
-    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
+    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *_: object) -> Trainer:
         by_class = [np.flatnonzero(dataset.train_labels == label) for label in range(3)]
         rows = np.concatenate([each[1_000 * shard :][:n] for each, n in zip(by_class, members[shard], strict=True)])
         own = replace(dataset, train_images=dataset.train_images[rows], train_labels=dataset.train_labels[rows])

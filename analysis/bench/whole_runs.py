@@ -119,8 +119,9 @@ def with_faulty_node(change: Callable[[Dataset], Dataset], folder: Path) -> Path
     """Four nodes with IID data, one of which trains on changed samples."""
     usual = Training._trainer
 
-    def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset) -> Trainer:
-        return usual(self, shard, order_seed, change(dataset) if f"n{len(self._trainers)}" == FAULTY else dataset)
+    def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset, *others: object) -> Trainer:
+        is_faulty = f"n{len(self._trainers)}" == FAULTY
+        return usual(self, shard, order_seed, change(dataset) if is_faulty else dataset, *others)
 
     with patch.object(Training, "_trainer", trainer):
         return swarm(4, "iid", folder)

@@ -21,10 +21,10 @@ def scripts(*names: str) -> list[str]:
     return [f"analysis/{name}.py" for name in names]
 
 
-TRAINER = packages("kernels", "models", "training", "rule")
+TRAINER = packages("kernels", "models", "training", "transfer", "rule")
 SWARM = [*TRAINER, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
 SWARM += ["gossip/spec/sections.py", "gossip/spec/run_settings.py", *scripts("simulated")]
-TORCH = packages("loop", "torch", "streaming")
+TORCH = packages("loop", "torch")
 ROUNDS = scripts("baselines/rounds", "baselines/packing")
 RIVALS = ROUNDS + scripts(
     *(f"baselines/{n}" for n in ("choco", "mailbox", "methods", "ring", "runner", "swarm", "task"))
