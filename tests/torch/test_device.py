@@ -1,7 +1,17 @@
-"""Exchanges of a streamed model: they agree with the kernels, and only what is sent leaves the tensors' device."""
+"""Models on a GPU: what is read and written, how often the CPU waits, and which operations and threads are used.
+
+The tests run on the CPU, on stand-ins for CUDA and MPS, and on each of these that the machine really has.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import queue
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -9,164 +19,421 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-from gossip.codec.answer import decode_answer, encode_answer  # noqa: E402
-from gossip.kernels.second_moments import mix  # noqa: E402
-from gossip.mixing.config import PolicyConfig  # noqa: E402
-from gossip.mixing.mixer import Mixer  # noqa: E402
-from gossip.mixing.second_moments import SecondMoments  # noqa: E402
-from gossip.mixing.update import Update  # noqa: E402
+from gossip.loop.mirror import Mirror  # noqa: E402
+from gossip.mixing.device_model import sketch_of  # noqa: E402
+from gossip.mixing.device_store import DeviceStore  # noqa: E402
+from gossip.mixing.replica import Replica, exchange  # noqa: E402
+from gossip.mixing.second_moments import least  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
-from gossip.streaming.exchanges import StreamedReplica  # noqa: E402
-from gossip.torch.blocks import TensorBlocks  # noqa: E402
+from gossip.torch import join  # noqa: E402
+from gossip.torch.device import TorchModel  # noqa: E402
+from gossip.torch.optimizers import after_steps  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
+from gossip.torch.renormalisation import Renormalisation  # noqa: E402
+from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
+from gossip.torch.tensors import Tensors  # noqa: E402
+from tests.torch.stand_in_gpu import Gpu, exists_on_mps, stand_in  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+nn = torch.nn
+STAND_INS = ["stand-in cuda", "stand-in mps"]
+REAL = [kind for kind in ("cuda", "mps") if getattr(torch, kind).is_available()]
+CPU = torch.device("cpu")
 
 
 @pytest.fixture(autouse=True)
 def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.streaming.limits.STREAMED_ABOVE", 0)
+    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0)
 
 
-class Member:
-    """Has made two steps of its own from common weights."""
-
-    def __init__(self, seed: int, rows: int = 300, dtype: Any = torch.float32) -> None:
-        torch.manual_seed(0)
-        self.model = torch.nn.Linear(255, rows, dtype=dtype)
-        self.optimizer = torch.optim.Adam(self.model.parameters(), 1e-3, eps=1e-4)
-        self.device = user_model(self.model, self.optimizer, rule=Rule()).device
-        self.replica, self.all = StreamedReplica(self.device, seed, PolicyConfig()), np.arange(rows, dtype=np.int32)
-        self.replica._next, self.start = 0, self.x
-        torch.manual_seed(100 + seed)  # not the random numbers of its rounding
-        for _ in range(2):
-            for each in self.model.parameters():
-                each.grad = torch.randn_like(each)
-            self.optimizer.step()
-        self.device.check()
-
-    @property
-    def x(self) -> Any:
-        return self.device.read(self.all)
-
-    def offer_to(self, other: Member, fraction: float, with_moments: bool = False) -> Any:
-        """Returns the blocks that were read."""
-        offer = self.replica.offer(1, fraction, with_moments, 4)
-        answer, _ = other.replica.respond(offer, (), with_moments, b"a")
-        self.replica.apply(1, decode_answer(encode_answer(answer).body, offer.offered), b"b")
-        return offer.blocks[~answer.failed]
+@contextlib.contextmanager
+def checked(kind: str) -> Iterator[Gpu]:
+    """A stand-in on which every operation must be one that MPS has."""
+    with stand_in(kind) as gpu:
+        yield gpu
+    assert not [each for each in gpu.operations if not exists_on_mps(each)]
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_blocks_are_read_and_written_across_tensors_of_any_shape(seed: int) -> None:
-    torch.manual_seed(seed)
-    tensors = [torch.randn(shape) for shape in [(3,), (), (0,), (9, 100), (256,), (7,), (40, 30), (8, 6, 5, 5)]]
+@pytest.fixture(params=["cpu", *STAND_INS, *REAL])
+def device(request: Any) -> Iterator[Any]:
+    kind = request.param.removeprefix("stand-in ")
+    with checked(kind) if request.param in STAND_INS else contextlib.nullcontext():
+        yield CPU if kind == "cpu" else torch.device(kind, 0)
+
+
+@pytest.fixture(params=["cuda", "mps"])
+def gpu(request: Any) -> Iterator[Gpu]:
+    with checked(request.param) as found:
+        yield found
+
+
+class Calls(torch.overrides.TorchFunctionMode):
+    """Lists the calls of PyTorch on the thread that enters it, even those that only read an attribute."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.made: list[Any] = []
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.made.append(function)
+        return function(*args, **(kwargs or {}))
+
+
+def assorted(*devices: Any, dtype: Any = torch.float32) -> list[Any]:
+    """Tensors of all shapes and memory formats, in random order, on these devices in turn."""
+    shapes = [(3,), (), (0,), (9, 100), (256,), (7,), (2600,), (70, 30), (8, 12, 5, 5)]
+    tensors = [torch.randn(shape).to(dtype).to(devices[n % len(devices)]) for n, shape in enumerate(shapes)]
     tensors[-2:] = tensors[-2].T, tensors[-1].to(memory_format=torch.channels_last)
-    tensors = [tensors[number] for number in torch.randperm(len(tensors))]
-    starts = np.cumsum([0, *(each.numel() for each in tensors)]).tolist()
-
-    def flat() -> Any:
-        return torch.cat([*(each.flatten() for each in tensors), torch.zeros(-starts[-1] % 256)]).view(-1, 256)
-
-    view, expected = TensorBlocks(tensors, starts, torch.device("cpu")), flat()
-    blocks = np.sort(torch.randperm(len(expected))[:9].int().numpy())
-    assert view.read(blocks).equal(expected[blocks])
-    expected[blocks] *= 2
-    view.write(blocks, expected[blocks])
-    assert flat().equal(expected)
+    return [tensors[number] for number in torch.randperm(len(tensors))]
 
 
-def test_an_exchange_keeps_the_sum_and_waits_for_the_end_of_the_step() -> None:
-    a, b = Member(1), Member(2)
-    x, y = a.x, b.x
-    mixed = a.offer_to(b, 0.1)
-    assert mixed.size == 30 and np.array_equal(a.x, x) and np.array_equal(b.x, y)
-    assert not np.isin(b.offer_to(a, 0.1), mixed).any(), "a queued difference must not be halved twice"
-    a.replica.flush()
-    b.replica.flush()
-    assert np.abs(a.x + b.x - x - y).max() < 1e-7
-    assert (a.x - b.x)[mixed].std() < 0.4 * (x - y)[mixed].std()
+def rows_of(tensors: Any) -> Any:
+    flat = np.concatenate([each.detach().cpu().float().numpy().ravel() for each in tensors])
+    return np.pad(flat, (0, -flat.size % 256)).reshape(-1, 256)
 
 
-@pytest.mark.parametrize("bits", [3, 4, 8])
-@pytest.mark.parametrize("offers", [True, False])
-def test_it_exchanges_with_a_member_that_has_a_copy(bits: int, offers: bool) -> None:
-    """As members of version 0.4.0 have."""
-    own, y = Member(1), Member(2).x.ravel()
-    mixer, total, apart = Mixer(own.start.ravel()), own.x.ravel() + y, own.x.ravel() - y
-    if offers:
-        done = own.replica.apply(1, mixer.respond(y, own.replica.offer(1, 1.0, False, bits))[0], b"b")
-    else:
-        offer = mixer.offer(y, 1.0, False, bits=bits)
-        done = mixer.apply(y, offer.offered, own.replica.respond(offer, (), False, b"b")[0])
-    own.replica.flush()
-    assert done.failed < 6 and np.abs(own.x.ravel() + y - total).max() < 1e-7
-    assert (own.x.ravel() - y).std() < {3: 0.7, 4: 0.4, 8: 0.12}[bits] * apart.std()
+def model_of(tensors: Any) -> TorchModel:
+    return TorchModel(Tensors(lambda: tensors), len(tensors), [], [])
 
 
-def test_second_moments_agree_with_the_kernels() -> None:
-    own, other = Member(1), Member(2)
-    ours, theirs = (each.device._squares.read(own.all).numpy().ravel() for each in (own, other))
-    given, half = other.device.second_moments(own.all), np.zeros_like(ours)
-    SecondMoments(ours).mix(own.all, given)
-    own.device.average_second_moments(own.all, given)
-    assert np.allclose(own.device._squares.read(own.all).numpy().ravel(), ours, rtol=1e-4)
-    mix(half, float(theirs.mean()), np.inf, own.all, given.codes, given.signs, given.outer)
-    assert 2 * np.mean(half**0.5) == pytest.approx(np.mean(theirs**0.5), rel=0.01), "rounding has no bias"
+def some_of(blocks: int) -> Any:
+    return np.sort(torch.randperm(blocks)[: 2 * blocks // 3].int().numpy())
 
 
-def test_a_coarse_block_is_refined_without_moving_the_peer() -> None:
-    donor, newcomer = Member(1), Member(2)
-    x, noise = donor.x, np.full(300, 1e-3, np.float32)
-    newcomer.device.write(donor.all, x + np.random.default_rng(1).normal(0, 1e-3, x.shape).astype(np.float32))
-    newcomer.replica.on_received(donor.all, noise)
-    assert newcomer.replica.offer(1, 1.0, False, 4) is None
-    donor.offer_to(newcomer, 1.0)
-    donor.replica.flush()
-    newcomer.replica.flush()
-    assert np.array_equal(donor.x, x) and (newcomer.x - x).std() < 0.7e-3
+def network() -> Any:
+    torch.manual_seed(0)
+    layers = nn.Conv2d(8, 32, 3), nn.BatchNorm2d(32), nn.Flatten(), nn.Linear(32, 300), nn.Linear(300, 50)
+    return nn.Sequential(*layers).to(memory_format=torch.channels_last)
 
 
-def test_blocks_that_are_too_far_apart_stay_until_their_ranges_have_grown() -> None:
-    a, b = Member(1), Member(2)
-    b.device.write(a.all, a.x + np.float32(0.03))
-    assert not a.offer_to(b, 1.0).size and not b.replica._queue
-    assert a.offer_to(b, 1.0).size
+def moved(model: Any, optimizer: Any, device: Any) -> tuple[Any, Any]:
+    """A model and its fused AdamW on a device, where that keeps its count of steps too."""
+    again = torch.optim.AdamW(model.to(device).parameters(), fused=True)
+    again.load_state_dict(optimizer.state_dict())
+    return model, again
+
+
+def trained(seed: int, device: Any) -> tuple[Any, Any]:
+    """Has made two steps of its own from common weights."""
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    torch.manual_seed(seed)
+    for _ in range(2):
+        for each in model.parameters():
+            each.grad = torch.randn_like(each)
+        optimizer.step()
+    optimizer.zero_grad()
+    return moved(model, optimizer, device)
+
+
+def check_every_call(tensors: Any) -> None:
+    model, expected = model_of(tensors), rows_of(tensors)
+    is_value = rows_of([torch.ones(each.shape) for each in tensors])
+    for blocks in some_of(model.blocks), some_of(model.blocks), np.arange(1, model.blocks, dtype=np.int32):
+        change = torch.randn(blocks.size, 256).numpy()
+        expected[blocks] += change * is_value[blocks]
+        model.add(blocks, change)
+        some, first = model.read([blocks, blocks[:1]])
+        assert np.array_equal(some, expected[blocks]) and np.array_equal(first, some[:1])
+        model.write(blocks, np.negative(some, out=some))
+        expected[blocks], some[:] = some, 0.0
+        assert np.array_equal(rows_of(tensors), expected)
+        assert np.allclose(model.sketch(int(blocks[1]), model.blocks), sketch_of(expected[blocks[1] :]), atol=1e-4)
+
+
+# -- Streamed models ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("at_once", [3, 1024])
+def test_blocks_are_read_and_written_across_tensors_of_any_shape(device: Any, at_once: int, monkeypatch: Any) -> None:
+    for name in "blocks.AT_ONCE", "device.AT_ONCE":
+        monkeypatch.setattr(f"gossip.torch.{name}", at_once)
+    torch.manual_seed(at_once)
+    check_every_call(assorted(device))
+
+
+def test_a_model_may_lie_on_several_devices(gpu: Gpu) -> None:
+    check_every_call(assorted(torch.device(gpu.kind, 0), CPU, torch.device(gpu.kind, 1)))
+
+
+def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
+    model = user_model(*trained(1, torch.device(gpu.kind, 0)), rule=Rule()).device
+    some, every = some_of(model.blocks), np.arange(model.blocks, dtype=np.int32)
+    model.sketch(0, 1)  # uploads the signs
+    for call, uploads_downloads_waits in [
+        (model.check, (0, 0, 0)),
+        (model.wait, (0, 0, 1)),
+        (lambda: model.sketch(0, model.blocks), (0, 1, 1)),
+        (lambda: model.read([every], [every]), (0, 1, 1)),
+        (lambda: model.read([some, every[::7]], [some, every[::3]]), (1, 1, 1)),
+        (lambda: model.add(every, np.ones((every.size, 256), np.float32)), (1, 0, 0)),
+        (lambda: model.add(some, np.ones((some.size, 256), np.float32)), (2, 0, 0)),
+        (lambda: model.add_to_squares(some, np.ones((some.size, 256), np.float32)), (2, 0, 0)),
+        (model.wait, (0, 0, 1)),
+    ]:
+        gpu.take_counts()
+        call()
+        assert gpu.take_counts() == uploads_downloads_waits
+
+
+@pytest.mark.parametrize("with_moments", [False, True])
+def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
+    """Each of three reads uploads indices. Each side then uploads indices and changes, for its moments too."""
+    models = [user_model(*trained(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
+    a, b = (Replica(DeviceStore(model, seed), seed) for seed, model in enumerate(models))
+    for model in models:
+        model.add(np.arange(model.blocks, dtype=np.int32), 1e-3 * torch.randn(model.blocks, 256).numpy())
+    gpu.take_counts()
+    assert exchange(a, b, 0.4, with_moments=with_moments)
+    assert gpu.take_counts() == (3 + 4 * (1 + with_moments), 4, 4)
+
+
+def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.torch.device.SKETCHED_MAX", 1500)
+    tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
+    model, expected = model_of(tensors), sketch_of(rows_of(tensors))
+    gpu.take_counts()
+    gpu.largest_bytes = 0
+    assert np.allclose(model.sketch(0, 4096), expected, atol=1e-4) and gpu.take_counts() == (1, 3, 1)
+    model.add(np.array([0, 4095], np.int32), np.ones((2, 256), np.float32))
+    assert gpu.largest_bytes <= 2**20
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_updates_below_the_last_digit_add_up(dtype: Any) -> None:
-    own = Member(1, dtype=dtype)
-    x, state = own.x, torch.get_rng_state()
-    for _ in range(20):
-        own.device.add(Update(b"", own.all, np.ones((300, 256), np.int8), np.full(300, 2e-6, np.float32), 0.0))
-    assert (own.x - x).mean() == pytest.approx(4e-5, rel=0.05) and torch.get_rng_state().equal(state)
+def test_updates_below_the_last_digit_add_up(device: Any, dtype: Any) -> None:
+    model, state = model_of([torch.ones(300, 256, dtype=dtype).to(device)]), torch.get_rng_state()
+    blocks, change = np.arange(0, 300, 2, dtype=np.int32), torch.finfo(dtype).eps / 20
+    for _ in range(10):
+        model.add(blocks, np.full((150, 256), change, np.float32))
+    assert (model.read([blocks])[0] - 1).mean() == pytest.approx(10 * change, rel=0.03)
+    assert torch.get_rng_state().equal(state)
 
 
-class Transfers(torch.overrides.TorchFunctionMode):
-    """Counts the calls that would wait for a GPU, the bytes that they would fetch, and the largest temporary tensor."""
-
-    WAITING = frozenset("numpy item tolist nonzero __array__ __bool__ __float__ __int__ __index__".split())  # noqa: SIM905
-    waits = fetched = largest = 0
-
-    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = function(*args, **(kwargs or {}))
-        if function.__name__ in self.WAITING:
-            self.waits, self.fetched = self.waits + 1, self.fetched + args[0].nbytes
-        elif isinstance(result, torch.Tensor) and result._base is None and function.__name__ != "__get__":
-            self.largest = max(self.largest, result.nbytes)
-        return result
+def test_running_variances_are_widened_and_stay_positive(device: Any) -> None:
+    layer = nn.BatchNorm1d(2).to(device)
+    model = user_model(layer, torch.optim.SGD(layer.parameters()), rule=Rule()).device
+    block, values = np.ones(1, np.int32), np.zeros((1, 256), np.float32)
+    values[0, :4] = 2, 0, 0, -5
+    model.add(block, values.copy())
+    assert layer.running_var.cpu().tolist() == [5.0, 0.5]
+    model.write(block, values)
+    assert layer.running_var.cpu().tolist() == [0.0, 0.0]
 
 
-@pytest.mark.parametrize("rows", [1024, 16_384])
-@pytest.mark.parametrize("with_moments", [False, True])
-def test_transfers_follow_what_is_sent_and_the_loop_waits_for_none(rows: int, with_moments: bool) -> None:
-    a, b = Member(1, rows), Member(2, rows)
-    with Transfers() as exchange:
-        a.offer_to(b, 128 / rows, with_moments)
-    with Transfers() as loop:
-        a.device.check()
-        a.replica.flush()
-    sent = 2 * 128 * 256 * (1 + with_moments)  # values, by both sides
-    assert sent <= exchange.fetched < 1.1 * sent and exchange.waits == 5 + 4 * with_moments
-    assert loop.waits == 0 and 0 < loop.largest <= 2**20 and exchange.largest <= 2**20
+# -- Models with a copy ------------------------------------------------------------------------------
+
+
+def test_a_piece_takes_one_upload_and_one_download(gpu: Gpu) -> None:
+    """On CUDA the loop waits for neither."""
+    tensors = assorted(torch.device(gpu.kind, 0))
+    flat, expected, is_mps = Tensors(lambda: tensors), rows_of(tensors).ravel(), gpu.kind == "mps"
+    mirror = Mirror(flat, expected.size)
+    mirror.copy[: flat.size] += 1.0
+    gpu.take_counts()
+    flat.wait()
+    assert gpu.take_counts() == (0, 0, is_mps)
+    assert mirror.sync_some() == is_mps and (is_mps or mirror.sync_some())
+    assert gpu.take_counts() == (1, 1, is_mps)
+    mirror.overwrite()
+    assert gpu.take_counts() == (1, 0, 1) and flat.peek(0, 1) is None
+    assert np.allclose(mirror.copy[: flat.size], expected[: flat.size] + 1, atol=1e-6)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_steps_and_exchanges_meet_while_copies_are_under_way(device: Any, dtype: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("gossip.torch.tensors.PIECE", 512)
+    tensors = [torch.zeros(6, 256, dtype=dtype).to(device)]
+    mirror = Mirror(Tensors(lambda: tensors), 1536)
+    for _ in range(10):
+        tensors[0] += 1.0
+        mirror.copy += 1.0
+        mirror.sync_some()
+    mirror.sync()
+    assert (rows_of(tensors) == 20.0).all() and (mirror.copy == 20.0).all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+def test_other_threads_peek_without_pytorch(dtype: Any) -> None:
+    tensors = assorted(CPU, dtype=dtype)
+    flat = Tensors(lambda: tensors, apart=8)
+    tensors[0].data = tensors[0] + 1
+    flat.check()
+    tensors[1] += 1
+    expected = np.concatenate([rows_of(tensors[:8]), rows_of(tensors[8:])]).ravel()
+    with Calls() as calls:
+        for first, end in (0, expected.size), (301, 4000), (5000, 5001):
+            assert np.array_equal(flat.peek(first, end), expected[first:end])
+    assert not calls.made
+
+
+def test_a_type_that_numpy_lacks_cannot_be_peeked_at() -> None:
+    assert Tensors(lambda: [torch.zeros(3).to(torch.float8_e5m2)]).peek(0, 3) is None
+
+
+# -- Both --------------------------------------------------------------------------------------------
+
+
+def test_float64_keeps_its_digits(device: Any) -> None:
+    if device.type == "mps":
+        pytest.skip("MPS has no float64")
+    start = torch.randn(4, 256, dtype=torch.float64)
+    tensors, blocks = [start.clone().to(device)], np.array([0, 2], np.int32)
+    mirror, model = Mirror(Tensors(lambda: tensors), 1024), model_of(tensors)
+    mirror.copy[0] += 1.0
+    mirror.sync()
+    mirror.overwrite()
+    model.write(blocks, model.read([blocks])[0])
+    model.add(blocks, np.full((2, 256), 2.0**-40, np.float32))
+    start[blocks] += 2.0**-40
+    assert tensors[0].cpu().view(-1)[1:].equal(start.view(-1)[1:])
+
+
+def squares_after_a_fall(model: Any, optimizer: Any) -> Iterator[Any]:
+    """The second moments once a peer has taken them far below 0, in a streamed model and then in one with a copy."""
+    streamed = user_model(model, optimizer, rule=Rule()).device
+    blocks = np.arange(streamed.trained_blocks, dtype=np.int32)
+    streamed.add_to_squares(blocks, np.full((blocks.size, 256), -9.0, np.float32))
+    yield streamed.read([], [blocks])[0]
+    mirror = Mirror(user_model(model, optimizer).second_moments, blocks.size * 256)
+    mirror.copy -= 9.0
+    mirror.sync()
+    yield rows_of([optimizer.state[each]["exp_avg_sq"] for each in model.parameters()])
+
+
+def test_second_moments_stay_above_their_bound(device: Any) -> None:
+    model, optimizer = trained(1, device)
+    means = rows_of([optimizer.state[each]["exp_avg"] for each in model.parameters()])
+    for squares in squares_after_a_fall(model, optimizer):
+        assert np.allclose(squares, least((0.9, 0.999), 2) * means**2, rtol=1e-3, atol=0.0)
+
+
+def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> None:
+    """Fused AdamW then has a state, and counts 0 steps."""
+    model, scaler = nn.Linear(64, 64), torch.amp.GradScaler("cpu", init_scale=2.0**30)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    with torch.autocast("cpu", torch.float16):
+        scaler.scale(model(torch.randn(8, 64)).float().square().mean()).backward()
+    scaler.step(optimizer)
+    optimizer.zero_grad()
+    assert optimizer.state[model.weight]["step"] == 0
+    for squares in squares_after_a_fall(*moved(model, optimizer, device)):
+        assert not squares.any()
+
+
+def test_second_moments_read_as_zero_before_the_first_step(device: Any) -> None:
+    layer = nn.Linear(64, 64).to(device)
+    model = user_model(layer, optimizer := torch.optim.Adam(layer.parameters()), rule=Rule()).device
+    model.add_to_squares(blocks := some_of(model.blocks), np.ones((blocks.size, 256), np.float32))
+    assert not model.read([], [blocks])[0].any() and not optimizer.state
+
+
+def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
+    def results(settings: Any) -> list[Any]:
+        torch.manual_seed(0)
+        tensors, blocks = assorted(device, dtype=torch.float16), some_of(30)
+        with settings:
+            model, mirror = model_of(tensors), Mirror(Tensors(lambda: tensors), 33 * 256)
+            model.add(blocks, np.full((20, 256), 0.1, np.float32))
+            model.wait()
+            mirror.copy += 0.1
+            mirror.sync()
+            return [model.sketch(0, 30), *model.read([blocks]), mirror.copy]
+
+    @contextlib.contextmanager
+    def unusual() -> Iterator[None]:
+        torch.set_default_dtype(torch.float64)
+        try:
+            with torch.device("meta"), torch.autocast(device.type if device.type in REAL else "cpu"):
+                yield
+        finally:
+            torch.set_default_dtype(torch.float32)
+
+    assert all(map(np.array_equal, results(contextlib.nullcontext()), results(unusual())))
+
+
+def test_the_table_of_operations_tells_which_ones_mps_lacks() -> None:
+    assert exists_on_mps(torch.ops.aten.add_.Tensor) and not exists_on_mps(torch.ops.aten._cudnn_rnn.default)
+
+
+# -- CUDA graphs and threads -------------------------------------------------------------------------
+
+
+def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPatch) -> None:
+    def step() -> tuple[Any, float]:
+        layer.bias.data.zero_()
+        layer.bias.grad = torch.ones(2)
+        optimizer.step()
+        return layer(torch.tensor([[1.0, 1.0], [3.0, 3.0]])) - layer.bias, layer.bias[0].item()
+
+    layer, steps = nn.BatchNorm1d(2), list[int]()
+    optimizer = torch.optim.SGD(layer.parameters(), 1.0)
+    ScaledRate(optimizer, lambda: 2.0)
+    Renormalisation(layer, announces=False).set_strength(1.0)
+    with after_steps(optimizer, lambda: steps.append(1)):
+        with monkeypatch.context() as capture:
+            capture.setattr(torch.cuda, "is_initialized", lambda: True)
+            capture.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+            outputs, bias = step()
+        assert not steps and bias == -1.0 and outputs.mean().abs() < 1e-6
+        outputs, bias = step()
+        assert steps == [1] and bias == -2.0 and outputs.mean() > 1
+
+
+def test_digests_of_frozen_parameters_need_no_pytorch() -> None:
+    """The node's threads ask for them."""
+    model = network()
+    model[0].requires_grad_(False)
+    frozen = user_model(model, torch.optim.SGD(model.parameters())).frozen
+    with Calls() as calls:
+        assert len(frozen.digests()) == 24 and not calls.made
+
+
+@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL)])  # on MPS, only one thread may train
+@pytest.mark.parametrize("size", ["small", "copied", "streamed"])
+def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: Path, monkeypatch: Any) -> None:
+    """On MPS a second thread can abort the process, and autocast and the current device belong to one thread."""
+    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if size == "streamed" else 2**24)
+    tickets, has_joined, start = queue.Queue[str](), threading.Event(), threading.Thread.start
+    calls: dict[threading.Thread, Calls] = {}
+    evaluators = set()
+
+    def start_watched(thread: Any) -> None:
+        def watched() -> None:
+            with calls.setdefault(thread, Calls()):
+                run()
+
+        run, thread.run = thread.run, watched
+        start(thread)
+
+    def loss() -> float:
+        evaluators.add(threading.current_thread())
+        return 1.0
+
+    def member(name: str, model: Any) -> threading.Thread:
+        optimizer = torch.optim.Adam(model.parameters(), 1e-5)
+        model.weight.grad = torch.randn_like(model.weight)
+        ticket, more = ("", {"steps": 60}) if name == "a" else (tickets.get(timeout=60), {})
+        folder, deadline = tmp_path / name, time.perf_counter() + 120
+        with join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, loss=loss, **more) as swarm:
+            optimizer.step()
+            if ticket:
+                has_joined.set()
+            else:
+                tickets.put(swarm.ticket)
+            while swarm.members < 2 or not has_joined.is_set():
+                assert time.perf_counter() < deadline
+                time.sleep(0.02)
+            while not swarm.is_over:
+                optimizer.step()
+                time.sleep(0.02)
+        return threading.current_thread()
+
+    models = [nn.Linear(1024, 8 if size == "small" else 520, device=kind) for _ in range(2)]
+    models[1].load_state_dict(models[0].state_dict())
+    monkeypatch.setattr(threading.Thread, "start", start_watched)
+    with ThreadPoolExecutor(2) as pool:
+        users = set(pool.map(member, "ab", models))
+    others = [each.made for thread, each in calls.items() if thread not in users]
+    assert others and not any(others)
+    assert evaluators and evaluators <= users
