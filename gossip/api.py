@@ -26,6 +26,7 @@ from gossip.live.node import run_node
 from gossip.live.node_folder import NodeOptions, router_options
 from gossip.live.owner_client import Told, client_of, give_command, key_to_ban, owner_key_of, point_to_go_back_to
 from gossip.live.status import names_in, report_now
+from gossip.mixing.config import PolicyConfig
 from gossip.net.client import SwarmClient
 from gossip.observe import read_events
 from gossip.rule import Rule
@@ -38,6 +39,7 @@ from gossip.sim.bad_members import bad_members
 from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.tuning import SHIPPED, Tuning
+from gossip.sim.user_loops import UserLoops
 from gossip.spec import Experiment, from_table, is_known, load
 from gossip.spec.changed_data import with_current_data
 from gossip.spec.features import with_features
@@ -70,6 +72,11 @@ class Run:
         return self.result["accuracy_mean"] if mean_model is None else mean_model
 
     @property
+    def loss(self) -> float | None:
+        """The mean of the members' final losses on held-out samples; None except after `gossip.torch.simulate`."""
+        return self.result.get("loss_mean")
+
+    @property
     def balanced_accuracy(self) -> float | None:
         """The mean of the classes' accuracies, 0 to 1; None where it was not measured."""
         return self.result.get("balanced_accuracy")
@@ -88,28 +95,39 @@ class Run:
         """A record for each evaluation of a node on held-out samples, in order of time.
 
         Its keys are `node`, `seconds` since the first node began to train, `samples` of the whole swarm, `bytes_sent`
-        by this node, and `accuracy`, 0 to 1.
+        by this node, `accuracy`, 0 to 1, and `loss`. One of the last two is None where it was not measured.
         """
         nodes = RunFolder(self.folder).history().nodes.values()
         began_at = min((node.joined_at for node in nodes if node.joined_at is not None), default=0.0)
-        points = [point for node in nodes for point in node.points if point.keys() >= {"accuracy", "swarm_samples"}]
+        points = [point for node in nodes for point in node.points if "swarm_samples" in point]
         return [
             {
                 "node": point["node"],
                 "seconds": round(point["t"] - began_at, 3),
                 "samples": point["swarm_samples"],
                 "bytes_sent": point["bytes_sent"],
-                "accuracy": point["accuracy"],
+                "accuracy": point.get("accuracy"),
+                "loss": point.get("held_out_loss"),
             }
             for point in sorted(points, key=itemgetter("t"))
+            if "accuracy" in point or "held_out_loss" in point
         ]
 
     def moments(self) -> list[dict[str, Any]]:
         """A record each time all living nodes have been evaluated anew: one curve for the whole swarm.
 
-        Its keys are `seconds` of training, `samples` and `bytes_sent` of all nodes, `accuracy_mean` and `accuracy_min`.
+        Its keys are `seconds` of training, `samples` and `bytes_sent` of all nodes, `accuracy_mean`, `accuracy_min` and
+        `loss_mean`. A figure is None where it was not measured.
         """
-        return [moment._asdict() for moment in moments_of(read_events(RunFolder(self.folder).events))]
+        events = list(read_events(RunFolder(self.folder).events))
+        found: dict[tuple[float, int], dict[str, Any]] = {}
+        for each in moments_of(events, "held_out_loss"):
+            unmeasured = {"accuracy_mean": None, "accuracy_min": None, "loss_mean": each.accuracy_mean}
+            found[each.seconds, each.samples] = each._asdict() | unmeasured
+        for each in moments_of(events):
+            at = each.seconds, each.samples
+            found[at] = found.get(at, {"loss_mean": None}) | each._asdict()
+        return [found[at] for at in sorted(found)]
 
 
 def experiment(
@@ -268,23 +286,60 @@ def simulate(
     (docs/simulate.md), whose accuracies count. rule: a `gossip.rule.Rule`, the update rule and codec of all nodes.
     Everything else: as for `train`. The same seed gives the same run.
     """
-    conditions, tuning = _conditions(preset, figures), _tuning(rule)
-    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
-    wanted = with_features(wanted, _say)
-    plan = Plan(
-        nodes=_count(nodes),
+
+    def workload_of(policy: PolicyConfig) -> tuple[Experiment, None]:
+        wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
+        return with_features(wanted, _say), None
+
+    return run_simulation(
+        workload_of,
+        ("nodes", nodes),
+        preset,
+        figures,
+        step_s=step_s,
+        time_s=time_s,
+        rule=rule,
+        folder=folder,
+        on_progress=on_progress,
         seed=seed,
-        conditions=conditions,
-        step_s=None if step_s is None else _seconds("step_s", step_s),
-        time_s=_seconds("time_s", time_s),
         workload=workload,
         together=together,
         bad=bad_members(bad) if bad else None,
-        tuning=tuning,
     )
+
+
+def run_simulation(
+    workload_of: Callable[[PolicyConfig], tuple[Experiment, UserLoops | None]],
+    count: tuple[str, int],
+    preset: str | Conditions,
+    figures: Mapping[str, Any],
+    *,
+    step_s: float | None,
+    time_s: float,
+    rule: Rule | None,
+    folder: str | Path | None,
+    on_progress: OnProgress | None,
+    **more: Any,
+) -> Run:
+    """What `simulate` and `gossip.torch.simulate` share: check their arguments, and run the simulation.
+
+    Args:
+        workload_of: Makes the experiment, and users' loops if they train it. Called once the arguments are checked.
+        count: The name of the argument with the number of nodes, and its value.
+        **more: Fields of `Plan`. All other arguments are those of `simulate`.
+    """
+    plan = Plan(
+        nodes=_count(count[1], count[0]),
+        conditions=_conditions(preset, figures),
+        step_s=None if step_s is None else _seconds("step_s", step_s),
+        time_s=_seconds("time_s", time_s),
+        tuning=_tuning(rule),
+        **more,
+    )
+    wanted, loops = workload_of(plan.tuning.policy)
     run_dir = Path(folder) if folder is not None else None
     listener = SimulationListener(wanted.name, on_progress)
-    simulation = Simulation(wanted, plan, run_dir=run_dir, console=listener)
+    simulation = Simulation(wanted, plan, run_dir=run_dir, console=listener, loops=loops)
     result = simulation.run()
     listener.show()
     return Run(simulation.run_folder.path, result)
@@ -419,9 +474,9 @@ def _take_part(
     return Run(Path(result["run"]), {"by_class": {}} | result | whole)
 
 
-def _count(nodes: Any) -> int:
+def _count(nodes: Any, name: str = "nodes") -> int:
     if isinstance(nodes, bool) or not hasattr(nodes, "__index__") or index(nodes) < 1:
-        raise SpecError(f"nodes={nodes!r}: expected a whole number from 1 up")
+        raise SpecError(f"{name}={nodes!r}: expected a whole number from 1 up")
     return index(nodes)
 
 

@@ -163,8 +163,9 @@ class NodeHistory:
         self.figures |= result | {"step": result.get("steps", self.figures.get("step", 0))}
         if accuracy_of(result) is None:
             self.figures.pop("accuracy", None)  # that of an earlier model
-        else:
-            self._on_point({key: self.figures[key] for key in OF_LAST_POINT if key in self.figures})
+        loss = {"held_out_loss": result["held_out_loss"]} if "held_out_loss" in result else {}
+        if loss or accuracy_of(result) is not None:
+            self._on_point({key: self.figures[key] for key in OF_LAST_POINT if key in self.figures} | loss)
         end = result.get("outcome", "finished")
         self._on_end(end, result["t"], result.get("why") if end == "failed" else "")
 

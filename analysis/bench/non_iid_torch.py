@@ -24,7 +24,7 @@ from gossip.observe import read_events
 from gossip.rule import Rule
 from gossip.sim.conditions import PRESETS
 from gossip.sim.tuning import Tuning
-from gossip.sim.user_loops import UserLoop, UserLoops
+from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 
@@ -115,11 +115,12 @@ def _simulated(row: Row, rule: Rule) -> tuple[float, float]:
     def loop_of(number: int) -> UserLoop:
         learner = Learner(row, number, shards[number])
         hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
-        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, learner.accuracy)
+        model = user_model(learner.model, learner.optimizer)
+        return UserLoop(model, hook, lambda progress: learner.step(), lambda: Score(accuracy=learner.accuracy()))
 
     shards, tuning = shards_of(row), Tuning(policy=PolicyConfig(rule=rule))
     loops = UserLoops(loop_of, tuning.policy)
-    experiment = loop_experiment(loop_of(0).model, row.steps * len(shards), "non-iid")
+    experiment = loop_experiment(loops.model, row.steps * len(shards), "non-iid")
     plan = {"nodes": len(shards), "seed": row.seed, "conditions": PRESETS["lan"], "step_s": STEP_S, "tuning": tuning}
     result = simulate(experiment, loops, together=True, **plan)
     return result["accuracy_mean"], mean_sent(result)

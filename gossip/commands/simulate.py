@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
+from collections import Counter
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -221,15 +222,17 @@ def _play_trials(first: int, count: int) -> None:
     halves = sum(report.half_finished for report in found)
     drift = max(report.drift for report in found)
     apart = [report.seed for report in found if report.kept_apart]
+    kinds = dict(sorted(Counter(report.kind.value for report in found).items()))
     if wants_json():
         figures = {"trials": count, "exchanges": exchanges, "half_finished": halves, "drift_max": drift}
-        print_json(figures | {"kept_apart": apart})
+        print_json(figures | {"kept_apart": apart, "kinds": kinds})
     else:
         click.echo(
             f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {halves:,} reached one side only "
             f"(that moved the mean model by at most {drift:.1%}), "
             f"{sum(report.virtual_s for report in found) / 3600:.1f} h of virtual time"
         )
+        click.echo("kinds of members: " + ", ".join(f"{trials} {kind}" for kind, trials in kinds.items()))
         if apart:
             seeds = ", ".join(map(str, apart))
             click.echo(f"the defence against bad members kept an honest one apart from the others with seed {seeds}")

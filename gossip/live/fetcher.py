@@ -81,7 +81,7 @@ class Fetcher:
                 self._linked.add(event.peer)
             elif isinstance(event, LinkDown):
                 self._linked.discard(event.peer)
-            if (reply := self.reply_in(event)) is not None:
+            if (reply := reply_in(self._spec_hash, self._kind, event)) is not None:
                 replies.append(reply)
             else:
                 self._on_other(event)
@@ -139,17 +139,19 @@ class Fetcher:
                 self.wait(peer, timeouts.retry_s)
         return bytes(content)
 
-    def reply_in(self, event: WireEvent) -> Reply | None:
-        match event, message_in(event):
-            case FramesReceived(peer=peer), Refusal(kind=self._kind) as refusal:
-                return Reply(peer, refusal.number, refusal=refusal.code)
-            case FramesReceived(peer=peer, frames=(head, body)), _:
-                try:
-                    header = wire.decode_header(head, self._spec_hash)
-                except PeerError:
-                    return None
-                return Reply(peer, header.number, body) if header.kind == self._kind else None
-        return None
+
+def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | None:
+    """The payload of this kind that the event carries, or its refusal; None for any other event."""
+    match event, message_in(event):
+        case FramesReceived(peer=peer), Refusal() as refusal if refusal.kind == kind:
+            return Reply(peer, refusal.number, refusal=refusal.code)
+        case FramesReceived(peer=peer, frames=(head, body)), _:
+            try:
+                header = wire.decode_header(head, spec_hash)
+            except PeerError:
+                return None
+            return Reply(peer, header.number, body) if header.kind == kind else None
+    return None
 
 
 def message_in(event: WireEvent) -> Message | None:

@@ -37,7 +37,7 @@ class DeviceSync(LoopSteps):
         super().__init__(steps, clock)
         self._device, self._store = device, DeviceStore(device, seed)
         self.replica = Replica(self._store, seed, policy)
-        self.whole = StreamedModel(model, device, lambda: self.steps, clock)
+        self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
         self._is_finite, self._ruled_at = True, steps
         self._reads, self._read_at_s = self._store.reads, -math.inf
 
@@ -72,6 +72,7 @@ class DeviceSync(LoopSteps):
 
     def on_download(self) -> None:
         self.whole.close()
+        self._read_at_s = -math.inf  # the rule's sample is of the old model
 
     def _before_jobs(self) -> None:
         self._device.check()

@@ -19,7 +19,9 @@ from gossip.protocol.interface.messages import FragmentRequest
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
 from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
 
-BUSY_S = 0.1  # until a member that has refused is asked again
+# Until a member that has refused is asked again; it doubles up to the maximum. At a fixed pace, the refusals alone
+# could use up a small upload cap, and the member would never send a fragment.
+BUSY_S, BUSY_MAX_S = 0.1, 2.0
 SILENT_S = 20.0  # until requests are repeated: a full queue drops messages
 QUEUE_S = 0.25  # a reply that takes longer ends the growth of the window: probes wait in the same queue
 NOTICE_EVERY_S = 10.0
@@ -69,6 +71,7 @@ class _Source:
     asked: dict[int, float] = field(default_factory=dict)  # when, by fragment
     window: int = 1
     ask_at: float = 0.0  # infinite while it is dialed
+    busy_s: float = BUSY_S
 
     def ask_again(self) -> None:
         self.missing.extendleft(self.asked)
@@ -130,8 +133,10 @@ class Download:
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
         if reply.refusal is not None:
             source.missing.appendleft(reply.number)
-            source.ask_at = now + BUSY_S
+            if now >= source.ask_at:  # else it belongs to the same window as the last one
+                source.ask_at, source.busy_s = now + source.busy_s, min(BUSY_MAX_S, 2 * source.busy_s)
             return
+        source.busy_s = BUSY_S
         try:
             self._take(reply.peer, reply.number, reply.body)
         except PeerError:

@@ -21,6 +21,8 @@ from gossip.codec.difference import is_difference
 from gossip.loop.downloads import Progress, Take
 from gossip.loop.steps import LoopSteps
 from gossip.protocol.interface.messages import START_DIGEST_BYTES, FragmentRequest, Phase, Purpose, Status
+from gossip.protocol.members.member import is_trained
+from gossip.protocol.node import Node
 from gossip.transfer.files import Bodies
 from gossip.transfer.transfer import ModelTransfer
 
@@ -36,15 +38,23 @@ class Peers(Protocol):
     """The node, as the user's thread needs it for a mean. node.py describes these methods."""
 
     key: bytes
-    ends_by_download: bool
-    notify: Callable[[str], object]
 
+    @property
+    def ends_by_download(self) -> bool: ...
+    @property
+    def notify(self) -> Callable[[str], object]: ...
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
     def set_status(self, **fields: Any) -> None: ...
     def end_run(self) -> Waits[bool]: ...
     def download(
         self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
     ) -> Waits[None]: ...
+
+
+def statuses_of(node: Node, or_gone: bool) -> dict[bytes, Status]:
+    """By key, of the other members that have a model, the linked ones first. or_gone: of all that the node knows."""
+    members = sorted(node.membership.members.values(), key=lambda each: each.key not in node.links.up)
+    return {each.key: each.status for each in members if or_gone or is_trained(each)}
 
 
 def wait_for(waits: Waits[Any]) -> None:

@@ -9,7 +9,7 @@ import threading
 import time
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -44,6 +44,12 @@ CUT_OFF_S = 60.0  # that a member without steps left waits for a lost link to co
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
 
+def check_scaling(scaling: str) -> None:
+    """Raises SpecError unless it names a way to scale the learning rate."""
+    if scaling not in ("none", "members"):
+        raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
+
+
 def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
     """The experiment of a swarm of users' loops, in which a sample is a step. machine: keys of [node]."""
     train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
@@ -69,8 +75,7 @@ class LoopMember:
 
         Where the run's folder is that of an unfinished run, the member of that run comes back.
         """
-        if scaling not in ("none", "members"):
-            raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
+        check_scaling(scaling)
         if not options.ticket and options.past is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
@@ -95,10 +100,14 @@ class LoopMember:
                 raise OtherModelError(model.names, self._model.names, self._frozen_difference())
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
+            self._sync.sync_now()
         except BaseException:
-            self._node.stop("it could not join")
+            self._abort_join()
             raise
-        self._sync.sync_now()
+
+    def _abort_join(self) -> None:
+        self._node.stop("it could not join")
+        self._trainer.close()
 
     def _frozen_difference(self) -> str:
         """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
@@ -146,7 +155,7 @@ class LoopMember:
                 elif not progress.goes_on(share := self._node.received, f"{share:.0%} of the swarm's model is here"):
                     raise NetworkError(f"nothing of the swarm's model has come for {STATE_WITHIN_S:.0f} s")
         except BaseException:  # Ctrl-C too: nobody holds the member that would end it
-            self._node.stop("it could not join")
+            self._abort_join()
             raise
 
     def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
@@ -377,17 +386,17 @@ class LoopMember:
             self._count_the_last_steps()
         self.left_as = None if self._node.is_over else self.saved()
         is_over = self._node.is_over
-        try:
-            if kind is None and is_over and self._node.failure is None:
-                wait_for(self._trainer.finish(self._node))
-        finally:
-            self._node.stop("the loop has ended")
-            self._sync.may_step.clear()
-            self._trainer.close()
-        if kind is None:
-            self._raise_failure()
-            if not is_over:
-                self._sync.sync_now()
+        with closing(self._trainer):  # last: the model may still have to get a download that was accepted
+            try:
+                if kind is None and is_over and self._node.failure is None:
+                    wait_for(self._trainer.finish(self._node))
+            finally:
+                self._node.stop("the loop has ended")
+                self._sync.may_step.clear()
+            if kind is None:
+                self._raise_failure()
+                if not is_over:
+                    self._sync.sync_now()
 
     def _wait_for_the_end(self) -> None:
         """Answer exchanges without steps, until the run is over or no other member is left."""

@@ -6,9 +6,11 @@ A member behind a router cannot be dialed, so a link that is up already may be t
 from __future__ import annotations
 
 import queue
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Protocol
 
-from gossip.live.fetcher import Fetcher, Reply
+from gossip.live.fetcher import Fetcher, Reply, reply_in
 from gossip.loop.downloads import BUSY_S
 from gossip.net import wire
 from gossip.net.transport import ZmqTransport
@@ -18,12 +20,20 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, Wire
 Deliver = Callable[[Reply | LinkDown], object]
 
 
+class Sending(Protocol):
+    """A node's transport, live or simulated."""
+
+    def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool: ...
+    def is_up(self, peer: bytes) -> bool: ...
+    def wake(self) -> None: ...
+
+
 class MemberLinks:
     """The node's core sees neither the requests nor their replies."""
 
-    def __init__(self, transport: ZmqTransport, spec_hash: bytes) -> None:
+    def __init__(self, transport: Sending, spec_hash: bytes) -> None:
         self._transport = transport
-        self._reply_in = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, lambda event: None).reply_in
+        self._reply_in = partial(reply_in, spec_hash, PayloadKind.FRAGMENT)
         self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
         self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
 

@@ -23,7 +23,7 @@ from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.downloads import Download, Progress, Take
-from gossip.loop.means import Waits
+from gossip.loop.means import Waits, statuses_of
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
@@ -38,7 +38,6 @@ from gossip.observe import Silent
 from gossip.protocol.ending import stopping
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, State, Status
-from gossip.protocol.members.member import is_trained
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
@@ -192,11 +191,8 @@ class BackgroundNode:
         """By key, of the other members that have a model like ours, the linked ones first."""
 
         def find(engine: Engine) -> dict[bytes, Status]:
-            members = sorted(
-                engine.node.membership.members.values(), key=lambda each: each.key not in engine.node.links.up
-            )
-            found = [each for each in members if or_gone or is_trained(each)]
-            return {each.key: each.status for each in found if self._frozen.has_layout_of(each.status)}
+            known = statuses_of(engine.node, or_gone)
+            return {key: status for key, status in known.items() if self._frozen.has_layout_of(status)}
 
         while (found := self._call(find)) is None and not self.has_ended.is_set():
             pass  # its thread is busy, which must not pass for being alone

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -16,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from gossip.codec.interface import Blocks, Vector
+from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.loop.mirror import Mirror
 from gossip.loop.user_model import UserModel
@@ -144,17 +146,18 @@ class CopiedModel(WholeModel):
 
 
 class StreamedModel(WholeModel):
-    """A model without a mirror. Its copies are files in the run folder."""
+    """A model without a mirror. Its copies are files in the run folder. `changes` counts its steps and exchanges."""
 
     def __init__(
-        self, model: UserModel, device: DeviceModel, steps: Callable[[], int], clock: Callable[[], float]
+        self, model: UserModel, device: DeviceModel, changes: Callable[[], int], clock: Callable[[], float]
     ) -> None:
         super().__init__(model)
-        self._device, self._steps, self._clock = device, steps, clock
+        self._device, self._changes, self._clock = device, changes, clock
         self._folder = Path()
         self._snapshot: Snapshot | None = None  # what downloads get of a model on a GPU
         self._is_start = False  # that is the file of the starting weights
-        self._snapshot_steps, self._renew_at, self._asked_at = 0, 0.0, -math.inf
+        self._snapshot_changes, self._renew_at = 0, 0.0
+        self._asked_at = self._failed_at = -math.inf
 
     def read(self, blocks: Blocks) -> Vector:
         return self._device.read([blocks])[0]
@@ -168,19 +171,27 @@ class StreamedModel(WholeModel):
         """A founder that waits for others before its first step can give them its starting weights."""
         self._folder = start.path.parent
         if start.is_new:
-            self._snapshot, self._is_start, self._snapshot_steps = start, True, self._steps()
+            self._snapshot, self._is_start, self._snapshot_changes = start, True, self._changes()
 
     def refresh_shared(self) -> None:
         now = self._clock()
-        is_wanted, is_old = now < self._asked_at + SNAPSHOT_IDLE_S, self._steps() != self._snapshot_steps
+        is_wanted, is_old = now < self._asked_at + SNAPSHOT_IDLE_S, self._changes() != self._snapshot_changes
         if self._snapshot is not None and is_old and (not is_wanted or now > self._renew_at):
-            self.close()
-        if is_wanted and self._snapshot is None and self._held is None:
-            self._snapshot, self._snapshot_steps = self._written("shared.weights"), self._steps()
+            self._delete_snapshot()
+        if is_wanted and self._snapshot is None and self._held is None and now > self._failed_at + SNAPSHOT_IDLE_S:
+            try:
+                self._snapshot, self._snapshot_changes = self._written("shared.weights"), self._changes()
+            except SpecError as error:  # another member's request must not end this one's training
+                self._failed_at = now
+                warnings.warn(f"other members cannot download this member's model: {error}", stacklevel=1)
             self._renew_at = now + (self._clock() - now) / SNAPSHOT_SHARE
 
     def close(self) -> None:
-        """Also when the model was replaced: the next download gets a new snapshot."""
+        """Also when the model was replaced: only a later request brings a new snapshot."""
+        self._asked_at = -math.inf
+        self._delete_snapshot()
+
+    def _delete_snapshot(self) -> None:
         with self._sharing:
             if self._snapshot is not None and not self._is_start:
                 self._snapshot.path.unlink(missing_ok=True)
@@ -203,4 +214,8 @@ class StreamedModel(WholeModel):
     def _written(self, name: str) -> Snapshot:
         self._device.check()
         (path := self._folder / name).unlink(missing_ok=True)
-        return Snapshot(self._model.form, self.read, path)
+        try:
+            return Snapshot(self._model.form, self.read, path)
+        except BaseException:  # a full disk, or Ctrl-C
+            path.unlink(missing_ok=True)
+            raise

@@ -29,6 +29,8 @@ from gossip.rule import Layout
 SLICE_OFFERS = 3  # a slice has so many times the blocks of an offer; more choose better, and take more time to survey
 RULE_SAMPLE = 128  # blocks that the rule sees
 MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
+# A drift below this share of a sketch's squared norm counts as 0: the device and NumPy round their sums differently.
+SKETCH_ROUNDING = 1e-11
 
 
 class DeviceStore(ParameterStore):
@@ -73,6 +75,7 @@ class DeviceStore(ParameterStore):
             self._next = end % self.blocks
             with np.errstate(over="ignore", invalid="ignore"):
                 moved = np.square(self.model.sketch(first, end) - self._sketches[first:end]).sum(1)
+                moved[moved < SKETCH_ROUNDING * np.square(self._sketches[first:end]).sum(1)] = 0.0
             drift[first:end] = np.where(np.isfinite(moved), moved, -1.0)
         return slice(first, end)
 
@@ -93,7 +96,7 @@ class DeviceStore(ParameterStore):
         moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
         yield moments
         with np.errstate(over="ignore", invalid="ignore"):
-            self._sketches[blocks] = _finite(sketch_of(ref))
+            self._sketches[blocks] = np.where(np.isfinite(sketches := sketch_of(ref)), sketches, self._sketches[blocks])
             _add_change(self.model.add, blocks, before, x)
             if moments is not None:
                 _add_change(self.model.add_to_squares, blocks, squares[0], moments.squares.reshape(-1, BLOCK))

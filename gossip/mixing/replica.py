@@ -376,6 +376,10 @@ class Replica:
             self._coarseness[blocks] = BLOCK * np.square(noise)
             self.coder.allow(blocks, noise)
 
+    def coarse_blocks(self) -> NDArray[np.int64]:
+        """The blocks that were loaded with `noise`, and have not been mixed since."""
+        return np.flatnonzero(() if self._coarseness is None else self._coarseness)
+
     def _are_coarse(self, blocks: Blocks) -> Mask | None:
         """Which of these open blocks have not moved further than the error of their download; None for none."""
         if self._coarseness is None or not self._coarseness[blocks].any():

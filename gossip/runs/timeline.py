@@ -18,11 +18,13 @@ class Moment(NamedTuple):
     accuracy_min: float
 
 
-def moments_of(events: Iterable[Event]) -> list[Moment]:
+def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment]:
     """A moment each time all living nodes have been evaluated anew, and a last one for the end of the run.
 
     The last one has the accuracies, on all held-out samples, of the nodes that finished. Where all nodes were stopped
     it has those of the nodes that left last. A killed node counts again once it is back and has been evaluated.
+
+    figure: the field of the events that takes the place of the accuracy, such as "held_out_loss".
     """
     clock, now = _TrainingClock(), 0.0
     moments: list[Moment] = []
@@ -47,12 +49,12 @@ def moments_of(events: Iterable[Event]) -> list[Moment]:
                 counts[node] = max(counts.get(node, 0), event[key])
         if name in ("killed", "failed") or (name == "finished" and event.get("outcome") not in COMPLETED):
             accuracy.pop(node, None)
-            if event.get("looked_at"):
-                now, left[node] = seconds, event["accuracy"]
-        elif name == "finished" and "accuracy" in measured(event):
-            now, finished[node] = seconds, event["accuracy"]
-        elif name == "evaluated" and "accuracy" in measured(event):
-            now, accuracy[node] = seconds, event["accuracy"]
+            if event.get("looked_at") and figure in measured(event):
+                now, left[node] = seconds, event[figure]
+        elif name == "finished" and figure in measured(event):
+            now, finished[node] = seconds, event[figure]
+        elif name == "evaluated" and figure in measured(event):
+            now, accuracy[node] = seconds, event[figure]
             evaluated.add(node)
             left.clear()
             if evaluated >= accuracy.keys():

@@ -50,3 +50,31 @@ class ArrayModel:
 
     def write(self, blocks: Blocks, values: Vector) -> None:
         self._x[blocks] = values
+
+
+class ArrayTensors:
+    """The `FlatTensors` of the same vector, in one piece."""
+
+    def __init__(self, x: Vector) -> None:
+        self._x, self.size, self.pieces = x, x.size, [slice(0, x.size)]
+
+    def check(self) -> None:
+        """The vector is never replaced."""
+
+    def wait(self) -> None:
+        """No work is queued."""
+
+    def peek(self, first: int, end: int) -> Vector:
+        return self._x[first:end].copy()
+
+    def begin(self, piece: int, change: Vector) -> None:
+        self._x += change
+
+    def is_ready(self, piece: int) -> bool:
+        return True
+
+    def end(self, piece: int, exact: Vector, rounded: Vector) -> None:
+        exact[:] = rounded[:] = self._x
+
+    def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
+        self._x[:] = rounded[:] = exact

@@ -6,12 +6,15 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 - the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
 - where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
 - the offerer moves by itself only where the partner's defence has found its model to be worse;
+- the responder moves by itself only in blocks that it has downloaded coarsely, and not mixed since;
 - a block that could be read moves towards the one offered, never away from it.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,9 +23,8 @@ from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
-from gossip.sim.workers import InlineWorkers
-from gossip.sim.world import World
-from gossip.training.trainer import Trainer
+from gossip.training.effect_stages import EffectStages, Stage
+from gossip.training.interface import NodeTrainer, Where
 
 ROUNDING = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
 # Allowed share of blocks that move away: a check of 16 bits misses one unreadable block in 65,536. It misses the same
@@ -40,6 +42,7 @@ class ExchangeAudit:
         self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
         self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
         self.one_sided: set[Exchange] = set()  # answered by a node that takes the offerer's model to be worse
+        self.refined: dict[Exchange, NDArray[np.int64]] = {}  # the blocks that were coarse in the node that answered
         self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
         self._blocks = 0  # answered so far
         self._misread: dict[tuple[str, str, int], None] = {}  # who offered, who answered, the block that moved away
@@ -95,7 +98,9 @@ class ExchangeAudit:
             left = np.minimum(left, np.abs(after - before))
         if exchange in self.one_sided:
             left = np.minimum(left, np.abs(theirs))
-        left = np.delete(left.reshape(-1, BLOCK), taken, 0)
+        left, coarse = left.reshape(-1, BLOCK), self.refined.pop(exchange, taken[:0])
+        left[coarse] = np.minimum(left[coarse], np.abs(after - before).reshape(-1, BLOCK)[coarse])
+        left = np.delete(left, taken, 0)
         require(left.max(initial=0) <= _rounding(before), f"the sum of both sides of {exchange} is kept")
 
 
@@ -103,39 +108,42 @@ def _rounding(x: NDArray[np.float32]) -> float:
     return ROUNDING * (1 + float(np.abs(x).max()))
 
 
-class AuditedWorkers(InlineWorkers):
-    """The real workers. They report to the audit what each exchange does to x."""
+class AuditedStages(EffectStages):
+    """The real stages of one node, with any parameter store. They report to the audit what each exchange does."""
 
-    def __init__(
-        self, world: World, machine: Machine, trainer: Trainer, every_steps: int, audit: ExchangeAudit
-    ) -> None:
-        super().__init__(world, machine, trainer, every_steps)
-        self._audit, self._name, self._names = audit, machine.name, audit.names
+    def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
+        """x: the whole vector that exchanges change."""
+        super().__init__(trainer, machine.ledger.record_gain)
+        self._audit, self._name, self._x = audit, machine.name, x
 
-    def _do(self, effect: ev.Effect) -> None:
+    def chain(self, effect: ev.Effect) -> list[Stage]:
+        stages = super().chain(effect)
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
-            super()._do(effect)
-            return
-        trainer, replica, before = self._trainer, self._trainer.replica, self._trainer.x.copy()
-        counts_before, partial_before, lost = (
-            replace(replica.counts),
-            replica.applied_in_part,
-            replica.coder.lost_blocks(),
-        )
-        if isinstance(effect, ev.Respond) and replica.policy.is_worse(effect.peer):
-            self._audit.one_sided.add((self._names[effect.peer], effect.header.number))
-        super()._do(effect)
+            return stages
+        return [
+            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._audited, effect, stage))
+            for stage in stages
+        ]
+
+    def _audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
+        audit, replica, before = self._audit, self._replica, self._x.copy()
+        counts, partial_before, lost = replace(replica.counts), replica.applied_in_part, replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
-            if replica.counts.offers > counts_before.offers:
-                self._audit.on_offer((self._name, effect.exchange_id), before)
-        elif isinstance(effect, ev.Respond):
-            if replica.counts.answers > counts_before.answers:
-                asker = self._names[effect.peer], effect.header.number
-                self._audit.on_answer(asker, self._name, before, trainer.x)
-        elif replica.counts.applied > counts_before.applied:
-            own = self._name, effect.header.number
-            is_partial = replica.applied_in_part > partial_before
-            self._audit.on_apply(own, self._names[effect.peer], before, trainer.x, lost, is_partial)
+            if (value := stage.work(value)) is not None:
+                audit.on_offer((self._name, effect.exchange_id), before)
+            return value
+        peer, number = audit.names[effect.peer], effect.header.number
+        if isinstance(effect, ev.Apply):
+            value = stage.work(value)
+            audit.on_apply((self._name, number), peer, before, self._x, lost, replica.applied_in_part > partial_before)
+            return value
+        if replica.policy.is_worse(effect.peer):
+            audit.one_sided.add((peer, number))
+        audit.refined[peer, number] = replica.coarse_blocks()
+        value = stage.work(value)
+        if replica.counts.answers > counts.answers:
+            audit.on_answer((peer, number), self._name, before, self._x)
+        return value
 
 
 def require(holds: bool, rule: str) -> None:

@@ -240,6 +240,9 @@ class Network:
 
         self._world.after(3 * self._delay_s(key, peer), arrive)
 
+    def is_up(self, key: bytes, peer: bytes) -> bool:
+        return key in self._hosts and peer in self._hosts[key].links
+
     def hang_up(self, key: bytes, peer: bytes) -> None:
         link = self._hosts[key].links.get(peer)
         if link is not None:
@@ -454,3 +457,7 @@ class SimTransport:
         self.try_address = partial(network.try_address, key)
         self.hang_up = partial(network.hang_up, key)
         self.send = partial(network.send, key)
+        self.is_up = partial(network.is_up, key)
+
+    def wake(self) -> None:
+        """Nothing waits: a simulation has one thread."""

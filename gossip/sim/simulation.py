@@ -13,11 +13,13 @@ import hashlib
 import math
 import random
 import signal
+import statistics
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -149,8 +151,8 @@ class Simulation:
             charged=EXCHANGE_CHARGED,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
-        if loops is not None:  # the experiment does not know their optimizer
-            settings = replace(settings, has_second_moments=loops.has_second_moments)
+        if loops is not None:
+            settings = replace(settings, **loops.settings)
         self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
         self.swarm.events_kept = 0  # events.jsonl holds them all
         self.swarm.on_event, self.swarm.on_end = self._record, self._on_end
@@ -175,6 +177,14 @@ class Simulation:
 
         guard: a context around the processing of events, such as `interruptible`.
         """
+        with contextlib.ExitStack() as files:
+            if isinstance(self.workload, UserLoops):
+                self.workload.attach(
+                    self.swarm, Path(files.enter_context(TemporaryDirectory(dir=self.run_folder.path)))
+                )
+            return self._run(guard)
+
+    def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
         began, plan, world = time.perf_counter(), self.plan, self.swarm.world
         self.console.view.begin()
         self._add(())
@@ -190,7 +200,8 @@ class Simulation:
             world.after(partition.at_s, partial(self._cut, partition))
         self._schedule_death()
         self._change_keys(0)
-        gc.disable()  # almost no object here is in a cycle, and it would scan millions of them again and again
+        if not isinstance(self.workload, UserLoops):  # users' code may need it
+            gc.disable()  # almost no object here is in a cycle, and it would scan millions of them again and again
         try:
             with guard():
                 world.run(plan.time_s, self._is_over)
@@ -214,6 +225,9 @@ class Simulation:
             )
             if plan.bad is not None and plan.bad.attack == "backdoor":
                 result["backdoor_share"] = backdoor_share(models, self.workload.model, self.workload.dataset)
+        ends = [story.result or {} for story, _ in self.kept]
+        if losses := [end["held_out_loss"] for end in ends if "held_out_loss" in end]:
+            result["loss_mean"] = statistics.fmean(losses)
         seconds = time.perf_counter() - began
         result |= {
             "seed": plan.seed,
@@ -392,7 +406,12 @@ class Simulation:
         self._living -= 1
         life, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
         learnt = self.workload.end(node.machine, is_given=life.holds_the_swarms, on_all_samples=on_all_samples)
-        has_failed = learnt.x is None and learnt.steps > 0 and isinstance(self.workload, Training)
+        has_failed = (
+            learnt.steps > 0
+            and learnt.x is None
+            and not learnt.looked_at
+            and isinstance(self.workload, Training | UserLoops)
+        )
         outcome = "failed" if has_failed else "finished" if life.settling.has_begun else "left"
         self.swarm.network.settle(node.key)
         steps, samples = max(learnt.steps, life.done.steps), max(learnt.samples, life.done.samples)
@@ -409,6 +428,8 @@ class Simulation:
             longest_gap_s=0.0,
             failed_share=learnt.failed_share,
         )
+        if learnt.loss is not None and math.isfinite(learnt.loss):
+            result["held_out_loss"] = learnt.loss
         x = b"" if learnt.x is None else learnt.x.tobytes()
         self._record(node.name, "finished", result | {"x": hashlib.sha256(x).hexdigest()[:16]})
         if self._is_bad(node.name):

@@ -45,7 +45,7 @@ class StandInWorkers(InlineWorkers):
         self._fragment_weight = self._weight * own_fragments / fragment_count(blocks)
         self._fragment = 0  # the one that is read or loaded now, by its number in the simulated model
         self._ledger = machine.ledger
-        self._work = EffectStages(trainer, self._record_gain)
+        self.stages = EffectStages(trainer, self._record_gain)
 
     def _record_gain(self, part: str, raw: int, stored: int) -> None:
         self._ledger.record_gain(part, round(raw * self._weight), round(stored * self._weight))

@@ -33,7 +33,7 @@ from gossip.protocol.run_state.swarm_keys import KeptKeys
 from gossip.protocol.settings import RunSettings
 from gossip.sim import frames
 from gossip.sim.machine import Disk, IdleWorkers, Machine, Timing
-from gossip.sim.network import Network, NetworkModel
+from gossip.sim.network import Network, NetworkModel, SimTransport
 from gossip.sim.routers import Router
 from gossip.sim.world import World
 
@@ -51,12 +51,14 @@ class SimNode:
     key: bytes
     engine: Engine
     machine: Machine
+    transport: SimTransport
     offset_s: float  # how far its clock is ahead of the simulation's
     events: deque[tuple[float, str, dict[str, Any]]] = field(default_factory=deque)
     alive: bool = True
     wakes_at: float = math.inf
     paused: bool = False
     backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
+    takes: Callable[[WireEvent], bool] = lambda event: False  # True keeps an event of the transport from the engine
 
     @property
     def node(self) -> Node:
@@ -187,20 +189,6 @@ class SimSwarm:
     ) -> SimNode:
         key = self.key_of(name)
         address = self.address_of(name)
-        # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
-        settings = self.settings.of_node(
-            key=key,
-            address=address,
-            seeds=seeds,
-            incarnation=incarnation,
-            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_back else None,
-            parameters=round(8 * pace.offer_bytes / pace.bits),
-            upload_bytes_per_s=pace.upload_bytes_per_s,
-            chunks=self.chunks,
-            keys=replace(keys, unix_s=-offset_s),
-            **self.own_settings.get(name, {}),
-        )
         rng = random.Random(int.from_bytes(key[:8], "big") + incarnation)
         make = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
@@ -217,7 +205,21 @@ class SimSwarm:
             self.on_event(name, event, fields)
 
         machine = Machine(name, pace, deliver, disk, ledger)
-        workers = make(machine)
+        workers = make(machine)  # first: they may add to `own_settings`
+        # A node without a checkpoint has no state to resume from, unless it founded the swarm.
+        is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
+        settings = self.settings.of_node(
+            key=key,
+            address=address,
+            seeds=seeds,
+            incarnation=incarnation,
+            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_back else None,
+            parameters=round(8 * pace.offer_bytes / pace.bits),
+            upload_bytes_per_s=pace.upload_bytes_per_s,
+            chunks=self.chunks,
+            keys=replace(keys, unix_s=-offset_s),
+            **self.own_settings.get(name, {}),
+        )
         transport = self.network.attach(key, address, ledger, lambda event: self._on_transport(node, event))
         engine = Engine(
             Node(settings, rng),
@@ -231,7 +233,7 @@ class SimSwarm:
             encode=frames.encode,
             decode=frames.decode,
         )
-        node = self.nodes[name] = self._by_key[key] = SimNode(name, key, engine, machine, offset_s, events)
+        node = self.nodes[name] = self._by_key[key] = SimNode(name, key, engine, machine, transport, offset_s, events)
         self._on(node, node.engine.start)
         return node
 
@@ -296,7 +298,8 @@ class SimSwarm:
         return IdleWorkers(self.world, machine, self.settings.every_steps, self.settings.batch)
 
     def _on_transport(self, node: SimNode, event: WireEvent) -> None:
-        self._on(node, node.engine.on_transport, event)
+        if not (node.alive and node.takes(event)):
+            self._on(node, node.engine.on_transport, event)
 
     def _on(self, node: SimNode, act: Callable[..., None], *given: Any) -> None:
         """Call `act` with `given`, which runs a living node, and check the node's invariants.

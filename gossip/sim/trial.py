@@ -1,9 +1,9 @@
-"""A randomised fault test: one seed decides the number of nodes, their conditions, and every fault.
+"""A randomised fault test: one seed decides the kind and number of nodes, their conditions, and every fault.
 
 First come faults of every kind, in any order, and no rule may be broken. Then the faults end. Within a minute and a
 half all nodes that are left must know each other, train, and have models as close together as in an undisturbed swarm.
 Only the defence may prevent the last: a member that faults have taken far from the others looks harmful to them. Such a
-trial is marked in its report, and must recover once the defence is switched off.
+trial is marked in its report, and must recover once the defence is switched off. Users' loops then end their run.
 
 protocol/invariants.py has the rules for a single node, exchange_audit.py those for an exchange. Here are the rules that
 can only be checked over time. Of five faults that tests/sim/test_trial.py plants in the code, each is caught within
@@ -13,29 +13,36 @@ three trials.
 from __future__ import annotations
 
 import random
+import warnings
 from collections import Counter
 from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 
+from gossip.codec.fragment import fragment_count
+from gossip.codec.interface import Vector
 from gossip.errors import InvariantError
+from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.conditions import Conditions
-from gossip.sim.exchange_audit import AuditedWorkers, ExchangeAudit, require
+from gossip.sim.exchange_audit import AuditedStages, ExchangeAudit, require
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import NetworkModel, Place
-from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.sim.routers import Router
-from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
-from gossip.spec.sections import TrainSpec
-from gossip.training.trainer import Trainer
+from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
+from gossip.sim.trial_members import BATCH, ArrayLoop, Kind, built_in_trainer
+from gossip.sim.user_loops import LoopWorkers, UserLoop, UserLoops
+from gossip.sim.workers import InlineWorkers
+from gossip.training.interface import NodeTrainer
 
-CLASSES, DIM = 4, 4096
-EVERY_STEPS, BATCH = 2, 8
-CAP_BYTES_PER_S = 3_000  # of the nodes with an upload cap: a third of what they would send
+EVERY_STEPS = 2
+CAP_BYTES_PER_S = 3_000  # of the nodes with an upload cap and the smaller model: a third of what they would send
 CAP_SLACK = 1.5  # allowed multiple of the cap: one body of a few kB takes seconds at this rate
 CAP_OVER_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # from the last fault to a swarm that has recovered, at most
+END_S = 300.0  # from the owner's command until all have left, at most; an upload cap slows the final mean
 NEAR = 0.3  # largest distance from the mean model, relative to that model's norm
 STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16  # at most. Per parameter: x, momentum, and x as last mixed
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
@@ -53,6 +60,7 @@ class Report:
     """The figures of a trial in which no rule was broken."""
 
     seed: int
+    kind: Kind
     nodes: int
     faults: dict[str, int]
     virtual_s: float
@@ -62,35 +70,47 @@ class Report:
     kept_apart: bool = False  # models came together only when the defence was switched off
 
 
-def play(seed: int) -> Report:
-    """Run the trial of a seed. Raises TrialFailed."""
-    trial = _Trial(seed)
-    try:
-        return trial.play()
-    except InvariantError as error:
-        raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
+def kind_of(seed: int) -> Kind:
+    """The kind of members that a seed draws."""
+    return random.Random(f"kind {seed}").choice(list(Kind))
+
+
+def play(seed: int, kind: Kind | None = None) -> Report:
+    """Run the trial of a seed. It also draws the kind of members, unless that is given. Raises TrialFailed."""
+    with TemporaryDirectory() as folder:
+        trial = _Trial(seed, kind or kind_of(seed), Path(folder))
+        try:
+            return trial.play()
+        except InvariantError as error:
+            raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
 
 
 class _Trial:
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
+    def __init__(self, seed: int, kind: Kind, folder: Path) -> None:
+        self._seed, self._kind = seed, kind
         self._rng = rng = random.Random(f"trial {seed}")
         self._audit = ExchangeAudit()
         self._names = self._audit.names
-        self._data, self._model = quadratic_data(CLASSES), Quadratic(DIM, CLASSES)
-        self._spec = TrainSpec(batch=BATCH, learning_rate=0.002, warmup=0.0, momentum=rng.choice([0.0, 0.9]))
-        self._trainers: dict[str, Trainer] = {}
+        self._momentum = rng.choice([0.0, 0.9])
+        self._trainers: dict[str, NodeTrainer] = {}
+        self._models: dict[str, Vector] = {}  # as their owners see them
+        self._loops = None if kind is Kind.BUILT_IN else UserLoops(self._new_loop)
+        self._cap_bytes_per_s = CAP_BYTES_PER_S * kind.dim // Kind.BUILT_IN.dim
         self._calm_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
         settings = SwarmSettings(
             batch=BATCH,
             every_steps=EVERY_STEPS,
             blocks=rng.choice([0.25, 0.5, 1.0]),
-            fragments=self._trainer(0).replica.fragments,
+            fragments=fragment_count(kind.dim // BLOCK),
             average_momentum="auto",
-            momentum=self._spec.shared_momentum,
+            momentum=self._momentum,
             checkpoint_every_s=2.0,
         )
-        self._swarm = SimSwarm(seed, settings, self._calm_network)
+        self._swarm = SimSwarm(
+            seed, replace(settings, **self._loops.settings) if self._loops else settings, self._calm_network
+        )
+        if self._loops is not None:
+            self._loops.attach(self._swarm, folder)
         self._swarm.on_event = self._on_event
         # (observer, its incarnation, peer) -> the peer's incarnation when the observer declared it dead
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
@@ -117,14 +137,18 @@ class _Trial:
             require(self._recovers(), f"{RECOVERY_S:.0f} s without faults or the defence bring all models together")
         self._check_caps()
         mean = self._mean_model()
+        drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
+        if self._loops is not None:
+            self._check_the_end(self._loops)
         return Report(
             seed=self._seed,
+            kind=self._kind,
             nodes=len(swarm.nodes),
             faults=dict(sorted(self._faults.items())),
             virtual_s=swarm.world.now(),
             exchanges=self._audit.mixed,
             half_finished=self._audit.half_finished,
-            drift=self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2))),
+            drift=drift,
             kept_apart=is_kept_apart,
         )
 
@@ -138,8 +162,8 @@ class _Trial:
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
         if there and (router := ROUTERS.router(rng)) != Router.NONE:
             swarm.network.routers.put(key, router)
-        cap = {"upload_bytes_per_s": CAP_BYTES_PER_S} if rng.random() < 0.25 else {}
-        pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=DIM // 2, **cap)
+        cap = {"upload_bytes_per_s": self._cap_bytes_per_s} if rng.random() < 0.25 else {}
+        pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
         seeds = tuple(rng.sample(there, min(2, len(there))))
         self._align_exchange_ids(swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4)))
         if cap:
@@ -150,13 +174,25 @@ class _Trial:
         """Exchange ids begin at a random number. Here all nodes begin at the same one, so that their ids coincide."""
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
-    def _workers(self, machine: Machine) -> AuditedWorkers:
-        trainer = self._trainers[machine.name] = self._trainer(int(machine.name[1:]))
-        return AuditedWorkers(self._swarm.world, machine, trainer, EVERY_STEPS, self._audit)
+    def _workers(self, machine: Machine) -> InlineWorkers | LoopWorkers:
+        name, number, world = machine.name, int(machine.name[1:]), self._swarm.world
+        workers: InlineWorkers | LoopWorkers
+        if self._loops is None:
+            built_in = built_in_trainer(number, self._momentum)
+            self._trainers[name], self._models[name] = built_in, built_in.x
+            workers = InlineWorkers(world, machine, built_in, EVERY_STEPS)
+        else:
+            workers = looping = self._loops.workers(world, machine, 0, number)
+            self._trainers[name] = looping.trainer
+        trainer = self._trainers[name]
+        exchanged = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
+        workers.stages = AuditedStages(trainer, machine, self._audit, exchanged)
+        return workers
 
-    def _trainer(self, number: int) -> Trainer:
-        mine = np.flatnonzero(self._data.train_labels % CLASSES == number % CLASSES)
-        return Trainer(self._spec, 1, self._model, self._data, mine, order_seed=number)
+    def _new_loop(self, number: int) -> UserLoop:
+        member = ArrayLoop(self._kind, number)
+        self._models[f"n{number}"] = member.x
+        return member.loop
 
     # -- Faults --------------------------------------------------------------------------------------
 
@@ -230,9 +266,9 @@ class _Trial:
         for node in swarm.alive():
             entered, carried = swarm.network.bytes_sent(node.key)
             require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its link carried {carried:,}")
-            trainer = self._trainers[node.name]
-            kept = sum(array.nbytes for array in trainer.state_in_place().arrays.values())
-            bound = STATE_BYTES * trainer.x.size + STATE_BYTES_PER_BLOCK * trainer.store.blocks
+            replica = self._trainers[node.name].replica
+            kept = sum(array.nbytes for array in replica.arrays().values())
+            bound = STATE_BYTES * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
             require(
                 kept <= bound, f"{node.name} keeps {kept:,} bytes of its model and what was exchanged, not {bound:,}"
             )
@@ -246,8 +282,27 @@ class _Trial:
         before = [self._bytes_left(node) for node in capped]
         self._run(CAP_OVER_S if capped else 0.0)
         for node, sent in zip(capped, before, strict=True):
-            share = (self._bytes_left(node) - sent) / CAP_OVER_S / CAP_BYTES_PER_S
+            share = (self._bytes_left(node) - sent) / CAP_OVER_S / self._cap_bytes_per_s
             require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_OVER_S:.0f} s)")
+
+    def _check_the_end(self, loops: UserLoops) -> None:
+        """The owner stops the run, and all leave. A downloaded mean is the same for all, or they are warned."""
+        swarm, members = self._swarm, self._swarm.alive()
+        are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
+
+        def leave(node: SimNode) -> None:
+            loops.running[node.name].end()
+
+        swarm.on_end = leave
+        with warnings.catch_warnings(record=True, action="always") as warned:
+            swarm.tell(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
+            require(
+                swarm.run(END_S, lambda: not swarm.alive()), f"{END_S:.0f} s after the run is stopped all have left"
+            )
+        if all(node.node.life.settling.by_download for node in members):
+            first, *others = (self._models[node.name] for node in members)
+            require(bool(warned) or all(np.array_equal(first, x) for x in others), "all end with the same model")
+            require(not (warned and are_linked), "members that are all linked complete the final mean")
 
     def _bytes_left(self, node: SimNode) -> float:
         """Bytes that have left a node so far."""
@@ -292,17 +347,17 @@ class _Trial:
     def _models_are_close(self) -> bool:
         alive = self._swarm.alive()
         mean = self._mean_model()
-        models = [self._trainers[node.name].x for node in alive]
+        models = [self._models[node.name] for node in alive]
         return all(np.linalg.norm(x - mean) <= NEAR * np.linalg.norm(mean) for x in models)
 
     def _mean_model(self) -> np.ndarray:
-        return np.mean([self._trainers[node.name].x for node in self._swarm.alive()], axis=0)
+        return np.mean([self._models[node.name] for node in self._swarm.alive()], axis=0)
 
     # -- The report of a failure ---------------------------------------------------------------------
 
     def story(self) -> str:
         """What each node takes the others to be, and its last events."""
-        lines = [f"seed {self._seed}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
+        lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
         for node in self._swarm.nodes.values():
             lines += [self._state_of(node) if node.alive else f"{node.name} is gone"]
             told = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-STORY_EVENTS:]

@@ -1,24 +1,44 @@
 """A workload of users' own training loops: the shipped `LoopTrainer` and the loops' hooks, in virtual time.
 
-As in a live member, exchanges change x during a step, and reach the model after it. A sync takes no virtual time, so
-one follows every step; a live loop whose steps are short makes fewer. A node that restarts begins with a new model.
+A sync with the model's copy takes no virtual time, so one follows every step; a live loop whose steps are short makes
+fewer. A streamed model exchanges between steps, as a live one does. A node that restarts begins with a new model.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import NamedTuple
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
 
+from gossip.codec.fragment import fragment_count
+from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
+from gossip.loop.means import POLL_S, Waits
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.interface import events as ev
+from gossip.sim.loop_peers import SimPeers
 from gossip.sim.machine import Machine
+from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import StagedWorkers
 from gossip.sim.workloads import Learnt, Workload
 from gossip.sim.world import World
 from gossip.spec.sections import ExchangeSpec
+from gossip.training.effect_stages import Stage
+from gossip.training.interface import Where
+
+IDLE_CALLS_MAX = 100  # of a loop's step without one of its optimizer: gradients may be accumulated, or overflow
+
+
+class Score(NamedTuple):
+    """A model's figures on held-out samples; None for one that is not measured."""
+
+    loss: float | None = None
+    accuracy: float | None = None
 
 
 class UserLoop(NamedTuple):
@@ -26,74 +46,156 @@ class UserLoop(NamedTuple):
 
     model: UserModel
     hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None]], ExitStack]  # takes controls and on_step
-    step: Callable[[], object]  # trains on one batch
-    accuracy: Callable[[], float]
+    step: Callable[[float], object]  # trains on one batch; takes the run's progress, 0 to 1
+    evaluate: Callable[[], Score]
 
 
 class UserLoops(Workload):
-    """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`."""
+    """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`.
 
-    def __init__(self, loop_of: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY) -> None:
-        """loop_of: makes a new loop for the node with this number. All have the same initial model and optimizer."""
-        self._loop_of, self._policy = loop_of, policy
-        self._workers: dict[str, LoopWorkers] = {}
-        probe = LoopTrainer(loop_of(0).model, 0, policy=policy).replica
-        self.parameters, self.fragments = probe.store.exchanged, probe.fragments
-        self.node_bytes = 10 * probe.store.x.nbytes  # with Adam: four vectors of the user's, and six of ours
-        self.has_second_moments = probe.store.has_second_moments
+    Args:
+        loop_of: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
+        policy: The update rule and the defence.
+        draws_curves: Evaluate the models during the run, and not only at its end.
+    """
+
+    def __init__(
+        self, loop_of: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
+    ) -> None:
+        self._loop_of, self._policy, self._draws_curves = loop_of, policy, draws_curves
+        self._unused = {0: loop_of(0)}
+        self.model = model = self._unused[0].model
+        self.parameters, self.fragments = model.form.blocks * BLOCK, fragment_count(model.form.blocks)
+        # With Adam: four vectors of the user's, and unless it is streamed six of ours.
+        self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
+        self.running: dict[str, LoopWorkers] = {}  # by node
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The fields of RunSettings that depend on the optimizer, which the experiment does not know."""
+        model = self.model
+        is_adam = model.device.has_second_moments if model.device else model.second_moments is not None
+        return {"has_second_moments": is_adam} | ({"momentum": 0.0} if model.momentum is None else {})
+
+    def attach(self, swarm: SimSwarm, folder: Path) -> None:
+        """Before the first node starts. folder: for the members' files, such as their starting weights."""
+        self._swarm, self._folder = swarm, folder
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> LoopWorkers:
-        loop = self._loop_of(int(machine.name.removeprefix("n")))
+        number = int(machine.name.removeprefix("n"))
+        loop = self._unused.pop(number, None) or self._loop_of(number)
+        if loop.model.names != self.model.names:
+            raise SpecError(
+                f"member {number} has another model than member 0; expected the same tensors and frozen values"
+            )
         trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
-        self._workers[machine.name] = LoopWorkers(world, machine, trainer, loop)
-        return self._workers[machine.name]
+        (folder := self._folder / machine.name).mkdir(exist_ok=True)
+        trainer.open(folder)
+        self._swarm.own_settings[machine.name] = trainer.settings | {"has_own_optimizer": True}
+        peers = SimPeers(self._swarm, machine.name)
+        self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
+        return self.running[machine.name]
 
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
-        return self._workers.pop(machine.name).end()
+        return self.running.pop(machine.name).end()
 
 
 class LoopWorkers(StagedWorkers):
     """Plays the user's thread and the trainer's on one core: the CPU time of exchanges delays the next step."""
 
-    def __init__(self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop) -> None:
+    def __init__(
+        self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
+    ) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
-        self._trainer, self._loop = trainer, loop
+        self.trainer, self._loop, self._peers, self._draws_curves = trainer, loop, peers, draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
+        self._finishing: Waits[None] | None = None  # once the loop has left its `with` block
+        self._idle_calls = 0
         trainer.sync.is_alone = False
+        if trainer.model.sends_differences:  # the node of a smaller model ends by itself
+            world.after(POLL_S, self._finish_if_over)
 
     def submit(self, effect: ev.Effect) -> None:
-        trainer, pace = self._trainer, self._pace
+        trainer, sync = self.trainer, self.trainer.sync
         if isinstance(effect, ev.StartTraining):
             self._generation += 1
             trainer.begin(effect.ramp_steps)
-            trainer.sync.sync_now()
-            self._world.after(pace.step_s, self._step, self._generation)
+            sync.sync_now()
+            self._world.after(self._pace.step_s, self._step, self._generation)
         elif isinstance(effect, ev.StopTraining):
             self._generation += 1
-            if trainer.sync.may_step.is_set():
-                trainer.sync.sync_now()  # else `pause` might wait for one
+            if sync.may_step.is_set():
+                sync.sync_now()  # else `pause` might wait for one
             self._answer(trainer.pause(), 0.0)
+        elif isinstance(effect, ev.Evaluate) and self._draws_curves:
+            loss, accuracy = self._loop.evaluate()
+            self._answer(
+                ev.Evaluated(-1.0 if accuracy is None else accuracy, math.nan if loss is None else loss, 1), 0.0
+            )
         else:
             self._run_stages(effect, delays_step=True)
 
-    def end(self) -> Learnt:
-        """Leave, as at the end of a `with` block, and evaluate the model."""
-        self._generation += 1
-        self._hooks.close()
-        steps, replica = self._trainer.steps, self._trainer.replica
-        if not replica.store.is_finite():
-            return Learnt(steps, steps)
-        self._trainer.sync.sync_now(takes_x=True)
-        return Learnt(steps, steps, self._loop.accuracy(), x=replica.store.x, failed_share=replica.counts.failed_share)
+    def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
+        """A stage for the user's thread waits for the end of its step."""
+        if not stages or stages[0].where is not Where.LOOP:
+            super()._continue(stages, value, takes_s)
+            return
+        sync = self.trainer.sync
+        sync.post(partial(super()._continue, stages, value, takes_s))
+        if not sync.may_step.is_set() and self._finishing is None:
+            sync.do_jobs()
 
     def _step(self, generation: int) -> None:
-        if generation != self._generation:
+        if generation != self._generation or not self._peers.is_alive:
             return
-        self._loop.step()
-        if not self._trainer.sync.is_finite:
-            self._deliver(ev.TrainingFailed(self._trainer.steps, self._trainer.loss))
+        trainer, before = self.trainer, self.trainer.steps
+        self._loop.step(self._peers.progress_with(before))
+        self._idle_calls = 0 if trainer.steps > before else self._idle_calls + 1
+        if self._idle_calls > IDLE_CALLS_MAX:
+            raise SpecError(
+                f"step was called {IDLE_CALLS_MAX} times, and has not called optimizer.step(); expected that"
+            )
+        if not trainer.sync.is_finite:
+            self._deliver(ev.TrainingFailed(trainer.steps, trainer.loss))
             return
-        if (report := self._trainer.poll()) is not None:
-            self._deliver(report)
+        if (report := trainer.poll()) is not None:
+            if trainer.model.is_streamed:  # after the answers of the exchanges that this step has done
+                self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
+            else:
+                self._deliver(report)
         takes_s, self._owed_s = self._pace.step_s + self._owed_s, 0.0
         self._world.after(takes_s, self._step, generation)
+
+    def _report(self, report: ev.StepsDone) -> None:
+        self._deliver(report)
+        if self.trainer.sync.has_long_steps and self._finishing is None:  # as in `LoopMember.step`
+            self.trainer.sync.do_jobs()
+
+    # -- The end -------------------------------------------------------------------------------------
+
+    def _finish_if_over(self) -> None:
+        if not self._peers.is_alive:
+            return
+        if self._peers.is_over and self._finishing is None:
+            self.trainer.sync.do_jobs()
+            self._finishing = self.trainer.finish(self._peers)
+        wait_s = POLL_S if self._finishing is None else next(self._finishing, None)
+        if wait_s is not None:
+            self._world.after(wait_s, self._finish_if_over)
+
+    def end(self) -> Learnt:
+        """The node has ended: leave the `with` block, and evaluate the model."""
+        self._generation += 1
+        self._hooks.close()
+        trainer, steps = self.trainer, self.trainer.steps
+        if is_finite := trainer.replica.store.is_finite():
+            for _ in self._finishing or ():  # with its node gone, nothing is waited for
+                pass
+            if self._finishing is None:
+                trainer.sync.sync_now(takes_x=True)
+        trainer.close()
+        if not is_finite:
+            return Learnt(steps, steps)
+        loss, accuracy = self._loop.evaluate()
+        share = trainer.replica.counts.failed_share
+        return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, share, loss)

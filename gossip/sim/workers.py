@@ -13,7 +13,7 @@ from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
-from gossip.training.effect_stages import EffectStages, ends_here
+from gossip.training.effect_stages import EffectStages, Stage, ends_here
 from gossip.training.interface import NodeTrainer
 from gossip.training.trainer import Trainer
 
@@ -23,21 +23,27 @@ class StagedWorkers:
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
         self._world, self._pace, self._deliver = world, machine.pace, machine.deliver
-        self._work, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
+        self.stages, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
         trainer.period = first_period(every_steps)
         self._generation = 0  # counts starts and stops: a step scheduled before the last one is ignored
         self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._ready_at = 0.0
 
     def _run_stages(self, effect: ev.Effect, *, delays_step: bool) -> None:
-        value, takes_s = None, self._pace.takes_s(effect)
+        takes_s = self._pace.takes_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             self._cpu.trainer_s += takes_s
             self._owed_s += self._pace.charged * takes_s if delays_step else 0.0
-        for stage in self._work.chain(effect):
-            if ends_here(value := stage.work(value)):
-                self._answer(value, takes_s)
-                return
+        self._continue(self.stages.chain(effect), None, takes_s)
+
+    def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
+        """Run what is left of a chain. value: of the stage before."""
+        if not stages:
+            return
+        if ends_here(value := stages[0].work(value)):
+            self._answer(value, takes_s)
+        else:
+            self._continue(stages[1:], value, takes_s)
 
     def _answer(self, value: ev.Input, takes_s: float) -> None:
         # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.

@@ -48,6 +48,7 @@ class Learnt:
     looked_at: int = 0
     x: NDArray[np.float32] | None = None  # [dim]; None where there is nothing to keep
     failed_share: float = 0.0  # of blocks in recent exchanges
+    loss: float | None = None  # on held-out samples, where a user's loop measures it
 
 
 class Workload(Protocol):

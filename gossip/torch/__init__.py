@@ -26,6 +26,7 @@ except ModuleNotFoundError as error:
 from gossip.torch.checkpoint import load, restore, save
 from gossip.torch.joining import join
 from gossip.torch.privacy import seed_secretly
+from gossip.torch.simulation import simulate
 from gossip.torch.swarm import Swarm
 
-__all__ = ["Swarm", "join", "load", "restore", "save", "seed_secretly"]
+__all__ = ["Swarm", "join", "load", "restore", "save", "seed_secretly", "simulate"]

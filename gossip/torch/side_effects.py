@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 import numpy as np
 import torch
 from torch import nn
 
 from gossip.errors import SpecError
+
+Result = TypeVar("Result")
 
 
 @contextmanager
@@ -26,23 +29,32 @@ def random_state_kept(model: nn.Module) -> Iterator[None]:
 
 
 def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
-    """The user's loss, in evaluation mode and without gradients if it allows that. Raises SpecError if it always fails.
+    """The user's `loss=`, called as `without_side_effects` does. Raises SpecError if it always fails."""
+
+    def number() -> float:
+        found = loss()
+        return float(found.detach() if isinstance(found, torch.Tensor) else found)
+
+    return without_side_effects(model, number, "loss=", "that returns one number. Correct it, or join without it")
+
+
+def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str, expected: str) -> Result:
+    """Call a user's function in evaluation mode and without gradients, if it allows that.
 
     A physics-informed loss needs gradients, and detection models return a loss only in training mode.
+
+    Raises:
+        SpecError: If it always fails. The message has its `name`, and ends with what is `expected` of it.
     """
     for is_training, has_gradients in (False, False), (False, True), (True, True):
         with _model_kept(model), random_state_kept(model), torch.set_grad_enabled(has_gradients):
             for each in model.modules():
                 each.training &= is_training  # `eval` may be overridden to do more, such as merging LoRA's weights
             try:
-                found = loss()
-                return float(found.detach() if isinstance(found, torch.Tensor) else found)
+                return call()
             except Exception as error:
                 failure = error
-    raise SpecError(
-        f"loss= has raised {failure!r}; expected a function without arguments that returns one number. Correct it, or "
-        "join without it"
-    ) from failure
+    raise SpecError(f"{name} has raised {failure!r}; expected a function without arguments {expected}") from failure
 
 
 @contextmanager

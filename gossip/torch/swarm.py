@@ -40,6 +40,18 @@ class CountedByCaller:
     optimizers: Sequence[Optimizer]
 
 
+def check_trains(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Raises SpecError unless the model is complete, and these optimizers train some of it."""
+    if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
+        raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
+    trained = {each for each in model.parameters() if each.requires_grad}
+    if trained and trained.isdisjoint(holders(optimizers)):
+        raise SpecError(
+            "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
+            "expected one of model.parameters(), made after the model"
+        )
+
+
 def hook_steps(
     model: nn.Module,
     optimizer: OneOrMore,
@@ -95,15 +107,7 @@ class Swarm(LoopMember):
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
-        if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
-            raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
-        optimizers = listed(optimizer)
-        trained = {each for each in model.parameters() if each.requires_grad}
-        if trained and trained.isdisjoint(holders(optimizers)):
-            raise SpecError(
-                "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
-                "expected one of model.parameters(), made after the model"
-            )
+        check_trains(model, optimizers := listed(optimizer))
         self.model, self.optimizer = model, optimizer
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
@@ -117,7 +121,7 @@ class Swarm(LoopMember):
         own = user_model(model, optimizers, judge, shared_buffers, options.rule)
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
-            on_failure.callback(self._node.stop, "it could not join")
+            on_failure.callback(self._abort_join)
             for each in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
                 require_rates(that_steps(each))
             watching = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)

@@ -295,7 +295,7 @@ RENAMED = {
     "gossip.protocol.exchanging.token_bucket": {"Bucket": "TokenBucket"},
     "gossip.runs.node_result": {"outcome_of": "node_result"},
     "gossip.sim.access_link": {"Line": "AccessLink"},
-    "gossip.sim.exchange_audit": {"Witness": "ExchangeAudit", "WitnessedWorkers": "AuditedWorkers"},
+    "gossip.sim.exchange_audit": {"Witness": "ExchangeAudit"},
     "gossip.sim.machine": {"Pace": "Timing"},
     "gossip.sim.quadratic": {"Bowl": "Quadratic", "bowl_data": "quadratic_data"},
     "gossip.apps.sweep.ranking": {"standings": "ranking"},

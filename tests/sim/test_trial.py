@@ -15,7 +15,10 @@ from gossip.mixing.trust import Trust
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.members.membership import Membership
-from gossip.sim.trial import TrialFailed, play
+from gossip.sim.array_model import ArrayModel
+from gossip.sim.trial import TrialFailed, kind_of, play
+from gossip.sim.trial_members import Kind
+from gossip.transfer.transfer import ModelTransfer
 
 QUICK, SLOW, SOAK = 1, 16, 200  # the seeds at which make test, make check and make soak stop
 PLANTED_SEEDS = 50  # each fault is caught within the first three
@@ -34,6 +37,10 @@ def test_whatever_happens_nothing_false_does_and_the_swarm_is_whole_again(drawn_
     play(drawn_seed)
 
 
+def test_the_seeds_of_make_check_draw_every_kind_of_member() -> None:
+    assert {kind_of(seed) for seed in range(SLOW)} == set(Kind)
+
+
 @pytest.mark.slow
 def test_a_trial_is_the_same_each_time() -> None:
     assert play(3) == play(3) != play(4)
@@ -43,15 +50,15 @@ def test_a_trial_is_the_same_each_time() -> None:
 @pytest.mark.parametrize("seed", [130, 158])
 def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int) -> None:
     """Misdirected answers take it far away, and the others stop following it."""
-    assert not play(seed).kept_apart
+    assert not play(seed, Kind.BUILT_IN).kept_apart
 
 
 @pytest.mark.slow
 def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.NEAR", 0.15)  # nearer than members get without any exchange
-    assert not play(0).kept_apart
+    assert not play(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "share_of", lambda self, update: 0.0)
-    assert play(0).kept_apart
+    assert play(0, Kind.BUILT_IN).kept_apart
 
 
 # -- Faults of our own --------------------------------------------------------------------------------------
@@ -64,6 +71,7 @@ def no_check(patch: pytest.MonkeyPatch) -> None:
     def gullible(
         y: np.ndarray,
         ref: Any,
+        rows: np.ndarray,
         ranges: Any,
         median: float,
         bits: int,
@@ -73,10 +81,10 @@ def no_check(patch: pytest.MonkeyPatch) -> None:
         symbols: np.ndarray,
         *out: Any,
     ) -> Any:
-        own = y.reshape(-1, BLOCK)[blocks].astype(np.float64) / RANGES[codes][:, None] * 2 ** (bits - 1)
+        own = y.reshape(-1, BLOCK)[rows].astype(np.float64) / RANGES[codes][:, None] * 2 ** (bits - 1)
         turns = np.floor((own - symbols.reshape(own.shape)) / 2**bits + 0.5).astype(np.int64)
         found = (turns @ exchange.CHECK_WEIGHTS >> 16) & 0xFFFF
-        return honest(y, ref, ranges, median, bits, blocks, codes, found.astype(np.uint16), symbols, *out)
+        return honest(y, ref, rows, ranges, median, bits, blocks, codes, found.astype(np.uint16), symbols, *out)
 
     patch.setattr(exchange, "answer", gullible)
 
@@ -133,3 +141,27 @@ def test_a_planted_fault_is_caught(
             assert f"gossip simulate --seed {seed}" in text
             return
     raise AssertionError(f"{PLANTED_SEEDS} trials and nobody noticed")
+
+
+def device_adds_twice(patch: pytest.MonkeyPatch) -> None:
+    honest = ArrayModel.add
+    patch.setattr(ArrayModel, "add", lambda self, blocks, change: honest(self, blocks, 2 * change))
+
+
+def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
+    """Each member adds its own unrounded model to the final mean."""
+    honest = ModelTransfer.mean_of
+    patch.setattr(
+        ModelTransfer, "mean_of", lambda self, bodies, keys: honest(self, bodies, keys, self.differences.read)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("plant", "rule"), [(device_adds_twice, "the sum"), (mean_with_own_values, "the same model")])
+def test_a_fault_in_the_streamed_path_is_caught(
+    plant: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(TrialFailed, match=rule):
+        for seed in range(3):
+            play(seed, Kind.STREAMED)

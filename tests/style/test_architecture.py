@@ -49,10 +49,10 @@ MAY_IMPORT = {
     "privacy.gaussian privacy.head thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training transfer "
     "util",
-    "torch": "codec kernels live.node_folder loop mixing protocol rule",
+    "torch": "codec kernels live.node_folder loop mixing protocol rule api sim spec ui",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
-    "rule training ui util loop.trainer loop.user_model",
+    "rule training ui util loop live.fetcher",
     "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
     "training ui util",
     "apps": "",
@@ -62,7 +62,7 @@ MAY_IMPORT = {
     "apps.volunteer": "apps.directory history net observe process protocol runs spec ui util",
     "apps.board": "apps.queue apps.volunteer backbones data history identity live observe process runs util "
     "spec.private_data",
-    "api": "backbones data deploy live net observe rule runs sim spec ui",
+    "api": "backbones data deploy live mixing net observe rule runs sim spec ui",
     "commands": "apps backbones data deploy identity kernels live models net observe protocol runs sim spec thanks "
     "history privacy.gaussian training ui util",
     "cli": "commands data deploy history live observe runs spec ui __version__",

@@ -16,20 +16,15 @@ from gossip.codec import Float32  # noqa: E402
 from gossip.codec.projections import Group  # noqa: E402
 from gossip.data.store import Dataset  # noqa: E402
 from gossip.errors import GossipError, SpecError  # noqa: E402
-from gossip.loop.external_trainer import ExternalTrainer  # noqa: E402
-from gossip.loop.member import loop_experiment  # noqa: E402
+from gossip.loop.trainer import LoopTrainer  # noqa: E402
 from gossip.mixing.config import PolicyConfig  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
-from gossip.sim.conditions import PRESETS  # noqa: E402
-from gossip.sim.simulation import Plan, Simulation  # noqa: E402
-from gossip.sim.user_loops import UserLoop, UserLoops  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.swarm import hook_steps  # noqa: E402
 from gossip.training.building import model_of  # noqa: E402
 from gossip.training.trainer import Trainer, learning_rate_at  # noqa: E402
-from gossip.ui.listener import SimulationListener  # noqa: E402
 from tests.rule.exchanges import exchange  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
@@ -76,7 +71,7 @@ class Twins:
         nn.utils.vector_to_parameters(torch.tensor(self.built_in.x), self.model.parameters())
         kind = torch.optim.AdamW if optimizer == "adamw" else partial(torch.optim.SGD, momentum=spec.train.momentum)
         self.optimizer, self._time = kind(self.model.parameters(), lr=rate, weight_decay=0.0), 0.0
-        self.loop = ExternalTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
+        self.loop = LoopTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
             trainer.begin(0)
@@ -120,34 +115,6 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
         assert np.linalg.norm(found - expected) < 5e-3 * np.linalg.norm(expected - start[: found.size])
     assert corrected > STEPS / 3
     assert min(rates) < 1.0 and (max(rates) > 1.0) == (optimizer == "adamw")
-
-
-def test_a_seed_replays_a_simulation_of_loops(tmp_path: Path) -> None:
-    """Their data say 0 and 1, and the second member joins late. A loop's "accuracy" here is its mean output."""
-
-    def loop_of(number: int) -> UserLoop:
-        torch.manual_seed(1)
-        model, inputs = nn.Linear(32, 32), torch.rand(4, 32)
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-
-        def step() -> None:
-            optimizer.zero_grad()
-            (model(inputs) - number).square().mean().backward()
-            optimizer.step()
-
-        hook = partial(hook_steps, model, optimizer)
-        return UserLoop(user_model(model, optimizer), hook, step, lambda: model(inputs).mean().item())
-
-    experiment = loop_experiment(loop_of(0).model, 300, "t")
-    plan = Plan(nodes=2, seed=1, conditions=PRESETS["lan"], step_s=0.05)
-    first, second = (
-        Simulation(
-            experiment, plan, run_dir=tmp_path / name, console=SimulationListener("t", None), loops=UserLoops(loop_of)
-        ).run()
-        for name in "ab"
-    )
-    assert first["digest"] == second["digest"]
-    assert [node["accuracy"] for node in first["nodes"]] == pytest.approx([0.5, 0.5], abs=0.15)
 
 
 def test_members_need_a_rule_of_the_same_name(tmp_path: Path) -> None:

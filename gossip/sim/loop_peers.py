@@ -1,0 +1,95 @@
+"""A simulated node as its user's loop sees it at the end of a run: the counterpart of loop/node.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from gossip.live.fetcher import Reply
+from gossip.loop.downloads import Download, Take
+from gossip.loop.means import POLL_S, Waits, statuses_of
+from gossip.loop.member_links import MemberLinks
+from gossip.protocol.interface.messages import FragmentRequest, Status
+from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
+from gossip.sim.swarm import SPEC_HASH, SimNode, SimSwarm
+
+DOWNLOAD_POLL_S = 0.005  # a live download is woken by each reply
+
+
+class SimPeers:
+    """The `Peers` of loop/means.py, and the `Routes` of their downloads."""
+
+    def __init__(self, swarm: SimSwarm, name: str) -> None:
+        """Made with the node's workers, and so before the node itself."""
+        self.key, self._swarm, self._name = swarm.key_of(name), swarm, name
+        self._own: SimNode | None = None
+        self._links: MemberLinks | None = None
+        self._arrived: list[Reply | WireEvent] = []
+        self._dialed: list[bytes] = []
+
+    @property
+    def _node(self) -> SimNode:
+        self._own = self._own or self._swarm.nodes[self._name]
+        return self._own
+
+    @property
+    def is_alive(self) -> bool:
+        return self._node.alive
+
+    @property
+    def is_over(self) -> bool:
+        return self._node.node.life.settling.has_begun
+
+    @property
+    def ends_by_download(self) -> bool:
+        return self._node.node.life.settling.by_download
+
+    def progress_with(self, steps: int) -> float:
+        return self._node.node.progress.fraction_with(steps)
+
+    def notify(self, line: str) -> None:
+        """Nobody reads it."""
+
+    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
+        return statuses_of(self._node.node, or_gone) if self.is_alive else {}
+
+    def set_status(self, **fields: Any) -> None:
+        self._node.node.membership.set_status(**fields)
+
+    def end_run(self) -> Waits[bool]:
+        self._node.node.life.settling.release()
+        while self.is_alive:
+            yield POLL_S
+        return True
+
+    def download(
+        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+    ) -> Waits[None]:
+        node = self._node
+        self._links, node.takes = MemberLinks(node.transport, SPEC_HASH), self._takes
+        endpoints = [(each.address, each.key) for each in node.node.membership.alive() if each.key in members]
+        for _ in Download(self, requests, take, self._swarm.world.now).run(endpoints, lambda: node.alive and goes_on()):
+            yield DOWNLOAD_POLL_S
+
+    # -- Routes --------------------------------------------------------------------------------------
+
+    def request(self, peer: bytes, request: FragmentRequest) -> None:
+        assert self._links is not None
+        self._links.request(peer, request, self._arrived.append)
+        self._links.send_requests()
+
+    def dial(self, peer: bytes, addresses: str) -> None:
+        """With the node's own key, where a live loop takes another."""
+        self._dialed.append(peer)
+        self._node.transport.dial(peer, addresses)
+
+    def poll(self) -> Iterator[Reply | WireEvent]:
+        while self._arrived:
+            yield self._arrived.pop(0)
+
+    def _takes(self, event: WireEvent) -> bool:
+        if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed:
+            self._dialed.remove(event.peer)
+            self._arrived.append(event)
+            return isinstance(event, LinkRefused)
+        return self._links is not None and self._links.takes(event)

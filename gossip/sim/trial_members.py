@@ -1,0 +1,75 @@
+"""The members of a fault trial: which trainer, parameter store and transfer they have. All learn a quadratic loss."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from contextlib import ExitStack
+
+import numpy as np
+
+from gossip.codec.interface import Vector
+from gossip.kernels.blocks import BLOCK
+from gossip.loop.user_model import UserModel
+from gossip.sim.array_model import ArrayModel, ArrayTensors
+from gossip.sim.quadratic import Quadratic, quadratic_data
+from gossip.sim.user_loops import Score, UserLoop
+from gossip.spec.sections import TrainSpec
+from gossip.training.trainer import Trainer
+
+CLASSES, BATCH, RATE = 4, 8, 0.002
+
+
+class Kind(enum.Enum):
+    """What all members of one trial run. The last three are the size classes of loop/limits.py."""
+
+    BUILT_IN = "built-in"  # ArrayStore; the model travels in 8 bits
+    SMALL = "small"  # a user's loop, and otherwise the same
+    MEDIUM = "medium"  # ArrayStore; differences
+    STREAMED = "streamed"  # DeviceStore; coarse differences
+
+    @property
+    def dim(self) -> int:
+        """Parameters. Differences get two fragments, and a streamed model more than one slice."""
+        return BLOCK * (16 if self in (Kind.BUILT_IN, Kind.SMALL) else 48)
+
+
+def built_in_trainer(number: int, momentum: float) -> Trainer:
+    """The trainer of the member with this number, which has one of the classes."""
+    data = quadratic_data(CLASSES)
+    spec = TrainSpec(batch=BATCH, learning_rate=RATE, warmup=0.0, momentum=momentum)
+    own = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
+    return Trainer(spec, 1, Quadratic(Kind.BUILT_IN.dim, CLASSES), data, own, order_seed=number)
+
+
+class ArrayLoop:
+    """The same member as a user's loop: gradient descent on `x`. It keeps second moments, for exchanges to average."""
+
+    def __init__(self, kind: Kind, number: int) -> None:
+        self._model, self._labels = Quadratic(kind.dim, CLASSES), np.array([number % CLASSES], np.uint16)
+        self.x: Vector = self._model.init(1)
+        self._squares, self._gradient = np.zeros((2, kind.dim), np.float32)
+        self._on_step: Callable[[], None] = lambda: None
+        is_streamed = kind is Kind.STREAMED
+        model = UserModel(
+            names=(f"x {kind.dim}",),
+            tensors=ArrayTensors(self.x),
+            second_moments=None if is_streamed else ArrayTensors(self._squares),
+            loss=self._loss,
+            device=ArrayModel(self.x, self._squares) if is_streamed else None,
+            differences=kind is not Kind.SMALL,
+        )
+        self.loop = UserLoop(model, self._hook, self._step, lambda: Score(self._loss()))
+
+    def _hook(self, controls: Callable[[], tuple[float, float]], on_step: Callable[[], None]) -> ExitStack:
+        self._on_step = on_step
+        return ExitStack()
+
+    def _loss(self) -> float:
+        return self._model.loss_and_grad(self.x, np.zeros(0, np.uint8), self._labels, self._gradient)
+
+    def _step(self, progress: float) -> None:
+        self._loss()
+        self.x -= np.float32(RATE) * self._gradient
+        self._squares += np.float32(0.1) * (np.square(self._gradient) - self._squares)
+        self._on_step()

@@ -1,0 +1,160 @@
+"""Simulates a swarm of a user's own PyTorch loops in one process, in virtual time."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from gossip.api import Run, run_simulation
+from gossip.errors import SpecError
+from gossip.loop.member import check_scaling, loop_experiment
+from gossip.mixing.config import PolicyConfig
+from gossip.rule import Rule
+from gossip.sim.conditions import Conditions
+from gossip.sim.user_loops import Score, UserLoop, UserLoops
+from gossip.spec import Experiment
+from gossip.spec.units import bytes_per_s_of
+from gossip.torch import side_effects
+from gossip.torch.joining import unwrapped
+from gossip.torch.optimizers import OneOrMore, listed
+from gossip.torch.parameters import user_model
+from gossip.torch.swarm import check_trains, hook_steps
+from gossip.ui.listener import OnProgress
+
+Member = tuple[nn.Module, OneOrMore, Callable[[float], object], Callable[[], Any]]
+
+
+def simulate(
+    make_member: Callable[[int], Member],
+    *,
+    members: int = 4,
+    steps: int,
+    step_s: float,
+    link: str = "",
+    preset: str | Conditions | None = None,
+    seed: int = 1,
+    time_s: float = math.inf,
+    together: bool = False,
+    scaling: str = "none",
+    renormalise: bool = True,
+    shared_buffers: Sequence[str] = (),
+    rule: Rule | None = None,
+    folder: str | Path | None = None,
+    on_progress: OnProgress | None = None,
+    **figures: Any,
+) -> Run:
+    """Train copies of your loop as a swarm on this machine, with simulated links and clocks.
+
+    Steps, exchanges, newcomers' downloads and the final averaging run the code of a live swarm, and every byte is
+    counted. Only the network and the durations are modelled. The same seed gives the same run, if your loop takes its
+    random numbers from PyTorch or seeds its own.
+
+    Args:
+        make_member: Takes a member's number, from 0, and returns `(model, optimizer, step, evaluate)`.
+            `step(progress)` trains on one batch, `optimizer.step()` included; progress is the swarm's, from 0 to 1.
+            `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`, `"accuracy"` (0 to 1) or both.
+            It runs in evaluation mode and without gradients, and takes no virtual time.
+        members: How many; 1 is one machine alone.
+        steps: The optimizer steps of all members together.
+        step_s: The seconds that one call of `step` takes on the machines that you have in mind.
+        link: Each member's speed in both directions, such as `"10 mbit/s"`; the preset's unless given.
+        preset: `"lan"`, `"wan"`, `"home"` or `"hostile"`. Without one, machines are equal and links have no limit.
+        seed: For the network, and for PyTorch's generators, which are restored afterwards.
+        time_s: Ends the run after so many virtual seconds.
+        together: All members begin at once. Otherwise they join within a second, and download the first one's model.
+        scaling: As for `join`.
+        renormalise: As for `join`.
+        shared_buffers: As for `join`.
+        rule: As for `join`.
+        folder: For the run's events; a new one under runs/ unless given.
+        on_progress: Called about once a second with a `gossip.Progress`; pass `print` to see it.
+        **figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
+
+    Returns:
+        A `gossip.Run`: `loss` and `accuracy` at the end, and `curves()` and `moments()` against seconds and bytes.
+        Your models hold their final values.
+
+    Raises:
+        SpecError: If an argument, or what `make_member` returns, is not as described, or the models do not fit into
+            memory.
+    """
+    if not callable(make_member):
+        raise SpecError(f"make_member={make_member!r:.60}: expected a function that takes a member's number")
+    if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
+        raise SpecError(f"steps={steps!r}: expected the optimizer steps of all members together, such as 10_000")
+    if step_s is None:
+        raise SpecError("step_s=None: expected the seconds that a step takes, such as 0.2")
+    check_scaling(scaling)
+    if link:
+        speed = _bytes_per_s(link)
+        figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
+
+    def loop_of(policy: PolicyConfig, number: int) -> UserLoop:
+        with torch.random.fork_rng():  # all begin with the same weights, and a restart does not repeat batches
+            torch.manual_seed(seed)
+            model, optimizer, step, evaluate = _checked(make_member(number))
+        own, optimizers = unwrapped(model), listed(optimizer)
+        check_trains(own, optimizers)
+        hook = partial(hook_steps, own, optimizers, renormalise=renormalise, announces=False)
+        exchanged = user_model(own, optimizers, None, shared_buffers, policy.rule)
+        return UserLoop(exchanged, hook, step, partial(_score, own, evaluate))
+
+    def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
+        loops = UserLoops(partial(loop_of, policy), policy, draws_curves=True)
+        torch.manual_seed(seed + 1)
+        return loop_experiment(loops.model, steps, "torch-simulated", scaling), loops
+
+    with torch.random.fork_rng():
+        return run_simulation(
+            workload,
+            ("members", members),
+            Conditions() if preset is None else preset,
+            figures,
+            step_s=step_s,
+            time_s=time_s,
+            rule=rule,
+            folder=folder,
+            on_progress=on_progress,
+            seed=seed,
+            together=together,
+        )
+
+
+def _bytes_per_s(link: Any) -> float:
+    try:
+        return bytes_per_s_of(str(link))
+    except SpecError as error:
+        raise SpecError(f'link={link!r}: expected a number and a unit, such as "10 mbit/s"') from error
+
+
+def _checked(member: Any) -> Member:
+    is_four = isinstance(member, tuple | list) and len(member) == 4
+    if not (is_four and isinstance(member[0], nn.Module) and all(map(callable, member[2:]))):
+        given = ", ".join(type(each).__name__ for each in (member if isinstance(member, tuple | list) else [member]))
+        raise SpecError(f"make_member returned {given}: expected (model, optimizer, step, evaluate)")
+    try:
+        inspect.signature(member[2]).bind(0.0)
+    except TypeError as error:
+        raise SpecError("make_member's step must take one argument, the run's progress: def step(progress)") from error
+    return member[0], member[1], member[2], member[3]
+
+
+def _score(model: nn.Module, evaluate: Callable[[], Any]) -> Score:
+    found = side_effects.without_side_effects(model, evaluate, "evaluate", "that evaluates the model")
+    figures = found if isinstance(found, Mapping) else {"loss": found}
+    try:
+        score = Score(*(float(figures[name]) if name in figures else None for name in Score._fields))
+    except (TypeError, ValueError, RuntimeError):
+        score = Score()
+    if score == Score() or not 0 <= (score.accuracy or 0) <= 1:
+        raise SpecError(
+            f'evaluate returned {found!r:.80}: expected a loss, or a dict with "loss", "accuracy" from 0 to 1, or both'
+        )
+    return score

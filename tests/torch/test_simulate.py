@@ -1,0 +1,107 @@
+"""`gossip.torch.simulate` runs a user's own loop as a swarm, in every size class."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.errors import SpecError  # noqa: E402
+from gossip.torch import simulate  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("error:the final")]
+
+
+class Members:
+    """Each member's data pull the outputs to its own number, and the held-out ones to 1."""
+
+    def __init__(self, figures: Any = lambda loss: loss) -> None:
+        self.models: list[Any] = []
+        self.progress: list[float] = []
+        self._figures = figures
+
+    def __call__(self, number: int) -> Any:
+        model, inputs = torch.nn.Linear(64, 64), torch.ones(1, 64)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.03)
+        self.models.append(model)
+
+        def step(progress: float) -> None:
+            self.progress.append(progress)
+            optimizer.zero_grad()
+            (model(inputs + 0.1 * torch.randn(4, 64)) - number).square().mean().backward()
+            optimizer.step()
+
+        return model, optimizer, step, lambda: self._figures((model(inputs) - 1).square().mean())
+
+
+def run_of(members: Any, folder: Path, /, **more: Any) -> Any:
+    return simulate(members, **{"members": 3, "steps": 300, "step_s": 0.1, "folder": folder} | more)
+
+
+@pytest.fixture(params=["small", "medium", "streamed"])
+def size_class(request: Any, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param != "small":
+        monkeypatch.setattr(f"gossip.loop.limits.{'SMALL_MAX' if request.param == 'medium' else 'STREAMED_ABOVE'}", 0)
+    return request.param
+
+
+def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path: Path) -> None:
+    members = Members()
+    run = run_of(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02)
+    first, *others = (model.weight for model in members.models)
+    assert run.loss < 0.05 and run.accuracy is None and len(others) == 2
+    assert all(first.allclose(each, atol=1e-3) if size_class == "small" else first.equal(each) for each in others)
+    assert members.progress[0] == 0.0 and members.progress[-1] > 0.9
+    assert not list(run.folder.rglob("*.weights"))
+
+    start, *_, end = run.moments()
+    assert start["loss_mean"] > 5 * end["loss_mean"] and end["loss_mean"] == pytest.approx(run.loss)
+    assert 10 < end["seconds"] < 14 and end["bytes_sent"] == sum(node["bytes_sent"] for node in run.nodes)
+    assert {point["node"] for point in run.curves()} == {"n0", "n1", "n2"}
+    assert run.curves()[-1]["loss"] == pytest.approx(run.loss, abs=0.01)
+
+
+def test_a_seed_replays_the_run_and_leaves_the_generator_alone(tmp_path: Path) -> None:
+    state = torch.get_rng_state()
+    digests = [run_of(Members(), tmp_path / f"{n}", seed=seed).result["digest"] for n, seed in enumerate([1, 1, 2])]
+    assert digests[0] == digests[1] != digests[2] and torch.get_rng_state().equal(state)
+
+
+def test_a_slow_link_limits_the_bytes(tmp_path: Path) -> None:
+    fast, slow = (run_of(Members(), tmp_path / link[0], link=link) for link in ("1 gbit/s", "64 kbit/s"))
+    fast_rate, slow_rate = (max(n["bytes_sent"] for n in run.nodes) / run.result["seconds"] for run in (fast, slow))
+    assert slow_rate <= 8_000 < fast_rate
+
+
+def test_one_member_reports_its_accuracy(tmp_path: Path) -> None:
+    run = run_of(Members(lambda loss: {"accuracy": 1 / (1 + loss)}), tmp_path / "run", members=1, steps=100)
+    assert run.accuracy == pytest.approx(0.5, abs=0.02) and run.loss is None
+    assert run.result["seconds"] == pytest.approx(10, abs=0.5) and run.moments()[-1]["loss_mean"] is None
+
+
+def changed(place: int, value: Any) -> Any:
+    return lambda number: tuple(value if n == place else each for n, each in enumerate(Members()(number)))
+
+
+@pytest.mark.parametrize(
+    ("members", "more", "message"),
+    [
+        (lambda number: torch.nn.Linear(1, 1), {}, r"returned Linear: expected \(model, optimizer, step, evaluate\)"),
+        (changed(2, lambda: None), {}, "step must take one argument"),
+        (changed(2, lambda progress: None), {}, r"has not called optimizer\.step"),
+        (changed(3, lambda: {"acc": 1}), {}, "evaluate returned {'acc': 1}: expected a loss"),
+        (changed(3, lambda: {"accuracy": 93}), {}, "from 0 to 1"),
+        (changed(0, torch.nn.Linear(1, 1)), {}, "this optimizer has none of the parameters"),
+        (Members(), {"link": "fast"}, "link='fast': expected a number and a unit"),
+        (Members(), {"members": 0}, "members=0: expected a whole number"),
+        (Members(), {"steps": 1e4}, "steps=10000.0: expected"),
+        (Members(), {"step_s": None}, "step_s=None: expected"),
+        (Members(), {"delay": 1}, "delay: unknown network setting"),
+    ],
+)
+def test_a_mistake_is_named(members: Any, more: dict[str, Any], message: str, tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match=message):
+        run_of(members, tmp_path / "run", **more)
