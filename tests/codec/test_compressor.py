@@ -16,10 +16,11 @@ from gossip.codec.offer import MODEL_BLOCKS_MAX
 from gossip.errors import PeerError, SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.mixer import Mixer
-from gossip.mixing.policy import Policy
-from gossip.mixing.running_variances import RunningVariances
+from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.replica import Replica
 from gossip.mixing.update import Update
 from gossip.protocol.ending.final_averaging import exchanges_for
 from gossip.protocol.interface import events as ev
@@ -27,6 +28,7 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX, Header, PayloadKi
 from gossip.protocol.settings import RunSettings
 from gossip.rule import Rule
 from gossip.training.effect_stages import EffectStages
+from gossip.training.interface import Where
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
 example = runpy.run_path(str(EXAMPLE))
@@ -35,7 +37,9 @@ DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"s
 each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
 
 
-class Recording(Policy):
+class Recording(ExchangePolicy):
+    """Follows a fixed share of every update, and keeps the last one."""
+
     share = 1.0
 
     def share_of(self, update: Update) -> float:
@@ -48,24 +52,28 @@ class Recording(Policy):
 class Side:
     """A model that has moved from 1, and talks in bytes."""
 
-    def __init__(self, codec: Codec, seed: int, blocks: int = 4, **named: Any) -> None:
-        self.x, self.policy = np.ones(blocks * BLOCK, np.float32), Recording()
-        self.mixer: Any = Mixer(self.x, seed, policy=self.policy, codec=codec, **named)
-        self.x += np.random.default_rng(seed).standard_normal(self.x.size, np.float32) / 10
-        self.coder, self.before = self.mixer.coder, self.x.copy()
-        self.momentum: Any = None
+    def __init__(self, codec: Codec, seed: int, blocks: int = 4, has_momentum: bool = False, **named: Any) -> None:
+        self.x = np.ones(blocks * BLOCK, np.float32)
+        step = np.random.default_rng(seed).standard_normal(self.x.size, np.float32) / 10
+        self.store = ArrayStore(self.x, PlainMoments(step if has_momentum else None), **named)
+        config = PolicyConfig(rule=Rule(codec=codec))
+        self.replica: Any = Replica(self.store, seed, config)
+        self.policy = self.replica.policy = Recording(self.store.layout, config)
+        self.x += step
+        self.coder, self.before = self.replica.coder, self.x.copy()
 
-    def offer(self) -> bytes:
-        self.sent = self.mixer.offer(self.x, 1.0, False, self.momentum)
+    def offer(self, fraction: float = 1.0) -> bytes:
+        self.replica.forget(1)
+        self.sent = self.replica.offer(1, fraction, with_moments=True).part
         return self.coder.encode_offer(self.sent).body
 
-    def answer(self, body: bytes, unmoved: Any = None) -> bytes:
-        self.given, _ = self.mixer.respond(self.x, self.coder.decode_offer(body), self.momentum, unmoved)
-        return self.coder.encode_answer(self.given).body
+    def answer(self, body: bytes, crossing: tuple[int, ...] = ()) -> bytes:
+        answer, _ = self.replica.respond(self.replica.decode_offer(body), crossing=crossing)
+        self.given = answer.part
+        return self.replica.encode_answer(answer).body
 
     def apply(self, body: bytes) -> Any:
-        answer = self.coder.decode_answer(body, self.sent.offered)
-        return self.mixer.apply(self.x, self.sent.offered, answer, self.momentum, was_given_up=self.momentum is None)
+        return self.replica.apply(1, self.replica.decode_answer(1, body))
 
 
 def pair(codec: Codec = FLOAT32, **named: Any) -> tuple[Side, Side]:
@@ -75,7 +83,7 @@ def pair(codec: Codec = FLOAT32, **named: Any) -> tuple[Side, Side]:
 def test_float32_ends_at_the_mean() -> None:
     i, j = pair()
     done = i.apply(j.answer(i.offer()))
-    assert np.allclose([i.x, j.x, i.mixer.ref, j.mixer.ref], (i.before + j.before) / 2)
+    assert np.allclose([i.x, j.x, i.store.ref, j.store.ref], (i.before + j.before) / 2)
     assert done.relative_distance == pytest.approx(np.linalg.norm(i.before - j.before) / np.linalg.norm(i.before), 1e-4)
 
 
@@ -85,24 +93,24 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
     """Also where the responder's defence drops a part, and a block waits for a crossing offer."""
     i, j = pair(codec)
     j.policy.share = share
-    i.apply(j.answer(i.offer(), np.arange(4) == 1))
-    assert np.array_equal(i.policy.change, -j.policy.change) and not i.policy.change[1].any()
+    j.offer(0.25)
+    i.apply(j.answer(i.offer(), crossing=(1,)))
+    assert np.array_equal(i.policy.change, -j.policy.change) and not i.policy.change[j.sent.blocks].any()
     assert all(np.allclose(side.x, side.before + side.policy.change.ravel()) for side in (i, j))
     assert (np.linalg.norm(i.x - j.x) < 0.99 * np.linalg.norm(i.before - j.before)) == (share > 0)
 
 
-def test_frozen_numbers_stay_and_variances_widen() -> None:
+def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
     frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
-    i, j = pair(frozen=frozen, variances=RunningVariances([(slice(400, 401), slice(900, 901))]))
+    i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
     i.x[[400, 900]], j.x[[400, 900]] = (0, 1), (4, 1)
     i.apply(j.answer(i.offer()))
     assert all(np.array_equal(side.x[:300], side.before[:300]) and side.x[900] == 5 for side in (i, j))
 
 
-def test_blocks_fail_one_by_one() -> None:
+def test_compressor_blocks_fail_independently() -> None:
     """One is far away, one is NaN at the responder, and one became infinite while the answer was under way."""
-    i, j = pair()
-    i.momentum, j.momentum = i.x - 1, j.x - 1
+    i, j = pair(has_momentum=True)
     i.x[0], j.x[BLOCK] = 1e5, np.nan
     answer = j.answer(i.offer())
     i.x[2 * BLOCK] = np.inf
@@ -135,13 +143,14 @@ def test_a_bad_payload_never_reaches_x(size: int, value: float) -> None:
     assert np.array_equal(i.x, i.before)
 
 
-def test_a_damaged_body_is_refused_or_harmless() -> None:
+def test_damaged_body_is_refused_or_harmless() -> None:
     i, j = pair(SIGNS)
     offer = i.offer()
     for body, read in ((offer, i.answer), (j.answer(offer), i.apply)):
         for place in range(80):
             for damaged in (body[:place], body[:place] + b"\xff" + body[place + 1 :]):
                 i.x[:] = i.before
+                i.offer()  # an answer that was applied has closed the exchange
                 try:
                     read(damaged)
                 except PeerError:
@@ -149,15 +158,13 @@ def test_a_damaged_body_is_refused_or_harmless() -> None:
                 assert np.abs(i.x).max() < 100
 
 
-def test_an_offer_that_fails_on_the_trainers_thread_does_not_end_the_node() -> None:
+def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i, j = pair()
     i.offer()
-    replica = SimpleNamespace(
-        projecting=None, mixer=j.mixer, frozen=j.mixer.frozen, respond=lambda it, *_: j.mixer.respond(j.x, it)
-    )
+    trainer = SimpleNamespace(replica=j.replica, store_thread=Where.TRAINER)
     body = i.coder.encode_offer(i.sent._replace(payload=b"short")).body
     effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
-    decode, mix, _ = EffectStages(SimpleNamespace(replica=replica)).chain(effect)  # type: ignore[arg-type]
+    decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]
     assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
 
 

@@ -32,7 +32,7 @@ def pair(seed: int, n_blocks: int = 6) -> tuple[np.ndarray, np.ndarray, np.ndarr
 def encode(x: np.ndarray, own: np.ndarray, blocks: np.ndarray, bits: int = 4) -> tuple[np.ndarray, ...]:
     codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
     symbols = np.empty(blocks.size * BLOCK, np.uint8)
-    exchange.encode(x, own, bits, blocks, codes, checks, symbols)
+    exchange.encode(x, blocks, own, bits, blocks, codes, checks, symbols)
     return codes, checks, symbols
 
 
@@ -40,7 +40,7 @@ def answer(y, ref, own, median, blocks, codes, checks, symbols, bits=4, still=No
     levels, failed = np.empty(blocks.size * BLOCK, np.int8), np.empty(blocks.size, np.bool_)
     answer_codes = np.empty(blocks.size, np.uint8)
     sums = exchange.answer(
-        y, ref, own, median, bits, blocks, codes, checks, symbols,
+        y, ref, blocks, own, median, bits, blocks, codes, checks, symbols,
         np.zeros(blocks.size, np.bool_) if still is None else still, levels, answer_codes, failed,
     )  # fmt: skip
     return levels, answer_codes, failed, sums
@@ -76,7 +76,7 @@ def updates_of(levels: np.ndarray, codes: np.ndarray, bits: int) -> np.ndarray:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
-def test_a_request_is_the_lattices_lowest_bits_and_its_check(seed: int, bits: int) -> None:
+def test_encode_gives_the_low_bits_and_their_checksum(seed: int, bits: int) -> None:
     x, _, own = pair(seed)
     blocks = np.array([0, 2, 5], np.int32)
     codes, checks, symbols = encode(x, own, blocks, bits)
@@ -86,7 +86,7 @@ def test_a_request_is_the_lattices_lowest_bits_and_its_check(seed: int, bits: in
     assert np.array_equal(checks, expected)
 
 
-def test_a_block_that_was_lost_is_not_read() -> None:
+def test_answer_does_not_read_a_lost_block() -> None:
     """Its code is 0: whatever its symbols and its check say, nobody moves, and no range is changed."""
     y, ranges, block = np.zeros(BLOCK, np.float32), np.ones(1, np.float32), np.zeros(1, np.int32)
     _, checks, symbols = encode(y, ranges, block)
@@ -94,7 +94,7 @@ def test_a_block_that_was_lost_is_not_read() -> None:
     assert failed[0] and not levels.any() and not y.any() and ranges[0] == 1 and sums[:2] == (1, 0)
 
 
-def test_a_block_that_is_to_stay_is_read_and_moves_nobody() -> None:
+def test_answer_reads_a_still_block_without_moving_it() -> None:
     x, y, own = np.full(4 * BLOCK, 0.3, np.float32), np.zeros(4 * BLOCK, np.float32), np.ones(4, np.float32)
     blocks, still = np.arange(4, dtype=np.int32), np.array([True, False, True, False])
     codes, checks, symbols = encode(x, own, blocks)
@@ -106,7 +106,7 @@ def test_a_block_that_is_to_stay_is_read_and_moves_nobody() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
-def test_an_answer_moves_the_responder_by_exactly_what_it_says(seed: int, bits: int) -> None:
+def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) -> None:
     x, y, own = pair(seed)
     blocks, median = np.arange(6, dtype=np.int32), float(np.median(own))
     codes, checks, symbols = encode(x, own, blocks, bits)
@@ -133,7 +133,7 @@ def test_an_answer_moves_the_responder_by_exactly_what_it_says(seed: int, bits: 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
-def test_whoever_offered_takes_back_what_the_other_added(seed: int, bits: int) -> None:
+def test_apply_subtracts_what_the_responder_added(seed: int, bits: int) -> None:
     """The sum over the pair is the thing that must survive: selection, rounding, clip and failures included."""
     x, y, own = pair(seed)
     total = x.astype(np.float64) + y
@@ -141,7 +141,7 @@ def test_whoever_offered_takes_back_what_the_other_added(seed: int, bits: int) -
     codes, checks, symbols = encode(x, own, blocks, bits)
     levels, answer_codes, failed, _ = answer(y, y.copy(), own.copy(), 1.0, blocks, codes, checks, symbols, bits)
     x_before, ref = x.copy(), x.copy()
-    exchange.apply(x, ref, own.copy(), 1.0, bits, blocks, codes, levels, answer_codes, failed)
+    exchange.apply(x, ref, blocks, own.copy(), 1.0, bits, blocks, codes, levels, answer_codes, failed)
 
     moved = np.zeros((6, BLOCK), np.float32)
     moved[blocks] = updates_of(levels, codes, bits)
@@ -169,7 +169,7 @@ def test_within_the_range_every_integer_is_read_right(seed: int, bits: int) -> N
 
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
-def test_nobody_can_push_us_further_than_half_the_range(seed: int, bits: int) -> None:
+def test_answer_moves_at_most_half_the_range(seed: int, bits: int) -> None:
     rng = np.random.default_rng(seed)
     _, y, own = pair(seed)
     before, blocks = y.copy(), np.arange(6, dtype=np.int32)
@@ -182,6 +182,26 @@ def test_nobody_can_push_us_further_than_half_the_range(seed: int, bits: int) ->
     assert np.abs(levels).max() == 2 ** (bits - 1) - 1
     rounding = 2 * np.spacing(np.maximum(np.abs(before), np.abs(y))).reshape(-1, BLOCK)
     assert np.all(np.abs(y - before).reshape(-1, BLOCK) <= RANGES[codes][:, None] / 2 + rounding)
+
+
+@at_any_bits
+def test_kernels_give_the_same_result_on_gathered_rows(bits: int) -> None:
+    """A device store holds only the blocks of one message, while ranges and drift belong to the whole model."""
+    blocks, results = np.array([1, 4, 5], np.int32), []
+    for held, rows in ((slice(None), blocks), (blocks, np.arange(3, dtype=np.int32))):
+        *models, own = pair(1)
+        x, y = (each.reshape(-1, BLOCK)[held].flatten() for each in models)
+        ref, theirs, drift = (x + y) / 2, own.copy(), np.zeros(6, np.float32)
+        codes, checks, symbols = np.empty(3, np.uint8), np.empty(3, np.uint16), np.empty(3 * BLOCK, np.uint8)
+        levels, answer_codes, failed = np.empty(3 * BLOCK, np.int8), np.empty(3, np.uint8), np.empty(3, np.bool_)
+        exchange.measure(x, ref, rows, own, drift, blocks)
+        exchange.encode(x, rows, own, bits, blocks, codes, checks, symbols)
+        offer, still = (blocks, codes, checks, symbols), np.zeros(3, np.bool_)
+        exchange.answer(y, ref.copy(), rows, theirs, 1.0, bits, *offer, still, levels, answer_codes, failed)
+        exchange.apply(x, ref, rows, own, 1.0, bits, blocks, codes, levels, answer_codes, failed)
+        assert levels.any()
+        results.append([own, theirs, drift, *(each.reshape(-1, BLOCK)[rows] for each in (x, y, ref))])
+    assert all(np.array_equal(whole, gathered) for whole, gathered in zip(*results, strict=True))
 
 
 def test_the_check_sees_every_small_slip() -> None:
@@ -197,15 +217,14 @@ def test_the_check_sees_every_small_slip() -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf, 2 * MAGNITUDE_MAX])
-def test_what_is_not_a_sane_number_is_neither_offered_nor_mixed(bad: float) -> None:
+def test_kernels_skip_a_block_that_is_not_finite(bad: float) -> None:
     x, y, own = pair(1)
     x[BLOCK] = bad
-    drift = np.empty(6, np.float32)
-    exchange.measure(x, np.zeros_like(x), own.copy(), drift, np.arange(6, dtype=np.int32))
+    drift, blocks = np.empty(6, np.float32), np.arange(6, dtype=np.int32)
+    exchange.measure(x, np.zeros_like(x), blocks, own.copy(), drift, blocks)
     assert drift[1] == -1
     assert np.all(np.delete(drift, 1) >= 0)
 
-    blocks = np.arange(6, dtype=np.int32)
     codes, checks, symbols = encode(y, own, blocks)
     before, known = x.copy(), own[1]
     levels, answer_codes, failed, _ = answer(x, x.copy(), own, 1.0, blocks, codes, checks, symbols)
@@ -214,7 +233,7 @@ def test_what_is_not_a_sane_number_is_neither_offered_nor_mixed(bad: float) -> N
     assert np.array_equal(x[BLOCK : 2 * BLOCK], before[BLOCK : 2 * BLOCK], equal_nan=True)
     assert own[1] == known
     exchange.apply(
-        x, x.copy(), own, 1.0, 4, blocks, codes, np.full_like(levels, 3), answer_codes, np.zeros(6, np.bool_)
+        x, x.copy(), blocks, own, 1.0, 4, blocks, codes, np.full_like(levels, 3), answer_codes, np.zeros(6, np.bool_)
     )
     assert np.array_equal(x[BLOCK : 2 * BLOCK], before[BLOCK : 2 * BLOCK], equal_nan=True)
 
@@ -226,12 +245,13 @@ def test_measure_lifts_ranges_to_eight_times_the_own_movement() -> None:
     x[:BLOCK] += 0.5
     x[BLOCK : 2 * BLOCK] += 0.25
     own, drift = np.array([0, 7, 0], np.float32), np.empty(3, np.float32)
-    exchange.measure(x, ref, own, drift, np.arange(3, dtype=np.int32))
+    blocks = np.arange(3, dtype=np.int32)
+    exchange.measure(x, ref, blocks, own, drift, blocks)
     assert drift == pytest.approx(BLOCK * np.array([0.25, 0.0625, 0]), rel=1e-5)
     assert own == pytest.approx([4, 7, 0], rel=1e-5), "lifted; already wider; never moved"
 
 
-def test_a_refused_range_moves_nothing_and_comes_down_to_what_the_peer_takes() -> None:
+def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> None:
     """Else a node that strayed while it was alone is refused for good, by everybody."""
     y = np.zeros(BLOCK, np.float32)
     x, block = np.full(BLOCK, 3, np.float32), np.zeros(1, np.int32)
@@ -245,18 +265,18 @@ def test_a_refused_range_moves_nothing_and_comes_down_to_what_the_peer_takes() -
     mine = np.array([9.7], np.float32)
     levels = np.zeros(BLOCK, np.int8)
     ref = x - 1
-    assert exchange.apply(x, ref, mine, 1.0, 4, block, codes, levels, answer_codes, failed)[:2] == (1, 1)
+    assert exchange.apply(x, ref, block, mine, 1.0, 4, block, codes, levels, answer_codes, failed)[:2] == (1, 1)
     assert mine[0] == 8 and np.array_equal(ref, x), "8 x the peer's; and our drift until now is forgotten"
     codes, checks, symbols = encode(x, mine, block)
     assert not answer(y, y.copy(), own, 1.0, block, codes, checks, symbols)[2][0]
 
 
-def test_a_misread_block_grows_to_half_again_the_request_on_both_sides() -> None:
+def test_misread_block_widens_both_ranges_by_half() -> None:
     y, x = np.zeros(BLOCK, np.float32), np.full(BLOCK, 30, np.float32)
     block, codes, levels = np.zeros(1, np.int32), np.zeros(1, np.uint8), np.zeros(BLOCK, np.int8)
     codes, checks, symbols = encode(x, np.array([2], np.float32), block)
     own, mine = np.ones(1, np.float32), np.full(1, 1.5, np.float32)
     _, answer_codes, failed, sums = answer(y, y.copy(), own, 1.0, block, codes, checks, symbols)
-    exchange.apply(x, x.copy(), mine, 1.0, 4, block, codes, levels, answer_codes, failed)
+    exchange.apply(x, x.copy(), block, mine, 1.0, 4, block, codes, levels, answer_codes, failed)
     assert sums[:2] == (1, 0)
     assert (own[0], mine[0]) == (3, 3)

@@ -5,20 +5,19 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.codec.answer import encode_answer
-from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, STATISTIC, TRAINED
+from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.frozen import Frozen
-from gossip.mixing.mixer import Mixer
 from gossip.models.freezing import frozen_parameters
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
+from tests.training.downloading import download
 
 RECIPE = find_recipe("glyphs")
 LAYERS = resolve_layers(
@@ -40,12 +39,13 @@ def trainer_with(*freeze: str, order_seed: int = 1, knows_start: bool = True) ->
 
 def exchange(own: Trainer, peer: Trainer, number: int, fraction: float = 1.0) -> tuple[np.ndarray, int]:
     """(blocks offered, bytes both ways)."""
-    request = own.replica.offer(number, fraction, True, with_momentum=True)
-    assert request is not None
-    offer = encode_offer(request, own.replica.mixer.n_blocks).body
-    answer, _ = peer.replica.respond(decode_offer(offer, peer.replica.mixer.n_blocks, peer.replica.frozen.blocks))
-    own.replica.apply(number, answer)
-    return request.blocks, len(offer) + len(encode_answer(answer).body)
+    offer = own.replica.offer(number, fraction, with_moments=True, with_projections=False)
+    assert offer is not None
+    offer_body = own.replica.encode_offer(offer).body
+    answer, _ = peer.replica.respond(peer.replica.decode_offer(offer_body))
+    answer_body = peer.replica.encode_answer(answer).body
+    own.replica.apply(number, own.replica.decode_answer(number, answer_body))
+    return offer.part.blocks, len(offer_body) + len(answer_body)
 
 
 def test_blocks_and_what_lies_beside() -> None:
@@ -64,7 +64,7 @@ def test_blocks_and_what_lies_beside() -> None:
 
 
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 1.0])
-def test_no_exchange_chooses_what_is_frozen(fraction: float) -> None:
+def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
     """Nor while everything is offered, nor when nothing has moved and the longest unmixed go first."""
     own, peer = trainer_with("conv"), trainer_with("conv", order_seed=2)
     seen: set[int] = set()
@@ -73,12 +73,12 @@ def test_no_exchange_chooses_what_is_frozen(fraction: float) -> None:
             own.step()
             peer.step()
         blocks, _ = exchange(own, peer, number, fraction)
-        assert not own.replica.frozen.blocks[blocks].any()
-        assert len(blocks) == np.ceil(fraction * np.count_nonzero(~own.replica.frozen.blocks)), (
+        assert not own.store.frozen.blocks[blocks].any()
+        assert len(blocks) == np.ceil(fraction * np.count_nonzero(~own.store.frozen.blocks)), (
             "a share of what is learnt"
         )
         seen.update(blocks.tolist())
-    assert sorted(seen) == np.flatnonzero(~own.replica.frozen.blocks).tolist()  # all that is learnt had its turn
+    assert sorted(seen) == np.flatnonzero(~own.store.frozen.blocks).tolist()  # all that is learnt had its turn
 
 
 def test_frozen_layers_cost_no_bytes() -> None:
@@ -90,11 +90,11 @@ def test_frozen_layers_cost_no_bytes() -> None:
             for _ in range(3):
                 trainer.step()
         blocks, sizes[freeze] = exchange(own, peer, 1)
-        assert len(blocks) == (21 if freeze else 72) == own.replica.frozen.exchanged // BLOCK
+        assert len(blocks) == (21 if freeze else 72) == own.store.frozen.exchanged // BLOCK
     assert sizes[("conv",)] / sizes[()] == pytest.approx(21 / 72, rel=0.1)
 
 
-def test_what_is_frozen_stays_to_the_bit() -> None:
+def test_exchanges_leave_frozen_values_unchanged() -> None:
     """Also where it shares a block with what is learnt, and the peer has other numbers there."""
     own, peer = trainer_with("conv"), trainer_with("conv", order_seed=2)
     end = own.model.layout["3.conv.bias"].end
@@ -108,35 +108,32 @@ def test_what_is_frozen_stays_to_the_bit() -> None:
         exchange(peer, own, number)
     assert np.array_equal(own.x[:end], before[0]) and np.array_equal(peer.x[:end], before[1])
     assert not own.optimizer.arrays["momentum"][:end].any()
-    assert own.replica.mixer.statistics().blocks_failed < 0.2 * own.replica.mixer.statistics().blocks_mixed
+    assert own.replica.counts.blocks_failed < 0.2 * own.replica.counts.blocks_mixed
 
 
-def test_a_peer_that_offers_what_is_frozen_is_refused() -> None:
+def test_offer_of_a_frozen_block_is_refused() -> None:
     own, free = trainer_with("conv"), trainer_with()
     free.step()
-    request = free.replica.offer(1, 1.0, True)
-    assert request is not None
-    body = encode_offer(request, free.replica.mixer.n_blocks).body
+    offer = free.replica.offer(1, 1.0, with_projections=False)
+    assert offer is not None
+    body = free.replica.encode_offer(offer).body
     with pytest.raises(PeerError, match="DECODE_FAILED: block 0 offered, which is frozen"):
-        decode_offer(body, own.replica.mixer.n_blocks, own.replica.frozen.blocks)
+        own.replica.decode_offer(body)
 
 
 @pytest.mark.parametrize("knows_start", [True, False])
-def test_a_newcomer_gets_frozen_layers_as_they_are_where_it_knows_them(knows_start: bool) -> None:
+def test_newcomer_restores_frozen_layers_if_it_knows_their_start(knows_start: bool) -> None:
     """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
     donor, newcomer = trainer_with("conv"), trainer_with("conv", order_seed=2, knows_start=knows_start)
     newcomer.x[: newcomer.model.dim] = 0.5
-    newcomer.replica.begin_loading()
-    for index in range(donor.replica.fragments):
-        fragment = donor.replica.fragment(index)
-        assert fragment is not None
-        newcomer.replica.load_fragment(index, b"donor", fragment, keep=False)
+    download(newcomer, donor)
+    newcomer.accept_download()
     newcomer.begin(0)
     end = donor.model.layout["3.conv.bias"].end
     assert np.array_equal(newcomer.x[:end], donor.x[:end]) == knows_start
     assert newcomer.x[:end] == pytest.approx(donor.x[:end], abs=0.01)
-    assert np.array_equal(newcomer.x, newcomer.replica.mixer.ref)
+    assert np.array_equal(newcomer.x, newcomer.store.ref)
 
 
-def test_a_model_without_frozen_layers_exchanges_all_of_itself() -> None:
-    assert Mixer(np.zeros(3 * BLOCK, np.float32)).frozen.exchanged == 3 * BLOCK
+def test_store_without_frozen_layers_exchanges_every_value() -> None:
+    assert ArrayStore(np.zeros(3 * BLOCK, np.float32)).exchanged == 3 * BLOCK

@@ -7,12 +7,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from gossip.codec.answer import Answer, decode_answer, encode_answer
-from gossip.codec.offer import Offer, decode_offer, encode_offer
+from gossip.codec.answer import encode_answer
+from gossip.codec.offer import encode_offer
 from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.mixer import Mixer, MixStatistics
+from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.replica import Incoming
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
 from gossip.protocol.interface import events as ev
@@ -20,51 +21,35 @@ from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.spec.sections import TrainSpec
 from gossip.training.effect_stages import EffectStages, ends_here
 from gossip.training.trainer import Trainer
+from tests.mixing.members import BLOCKS, DIM, Member
 
-BLOCKS = 12
-DIM = BLOCKS * BLOCK
-
-
-class Node:
-    """x, momentum and their mixer; every request and answer goes through bytes."""
-
-    def __init__(self, seed: int, has_momentum: bool = True) -> None:
-        start, own = np.random.default_rng(0), np.random.default_rng(seed)
-        self.x = start.normal(size=DIM).astype(np.float32)
-        self.mixer = Mixer(self.x, seed)
-        self.x += (0.01 * own.normal(size=DIM)).astype(np.float32)
-        self.momentum = own.normal(size=DIM).astype(np.float32) if has_momentum else None
-
-    def offer(self) -> Offer:
-        request = self.mixer.offer(self.x, 1.0, True, self.momentum)
-        assert request is not None
-        return decode_offer(encode_offer(request, BLOCKS).body, BLOCKS)
-
-    def respond(self, request: Offer) -> tuple[Answer, MixStatistics]:
-        answer, statistics = self.mixer.respond(self.x, request, self.momentum)
-        return decode_answer(encode_answer(answer).body, request.offered), statistics
-
-    def apply(self, request: Offer, answer: Answer, was_given_up: bool = False) -> MixStatistics:
-        return self.mixer.apply(self.x, request.offered, answer, self.momentum, was_given_up=was_given_up)
+START = np.random.default_rng(0).normal(size=DIM)
 
 
-def momentum_of(node: Node) -> np.ndarray:
-    assert node.momentum is not None
-    return node.momentum
+def member(seed: int, has_momentum: bool = True) -> Member:
+    """On an array store, since a device store shares no momentum."""
+    momentum = np.random.default_rng([2, seed]).normal(size=DIM).astype(np.float32) if has_momentum else None
+    made = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
+    made.step(0.01)
+    return made
+
+
+def momentum_of(member: Member) -> np.ndarray:
+    return member.replica.store.momentum
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_both_move_to_the_middle_of_what_they_had(seed: int) -> None:
+def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
     """Right on average: over many pairs with the same momentum the mean of either side is the midpoint."""
     mine, theirs = (np.random.default_rng(seed + n).normal(size=DIM).astype(np.float32) for n in (0, 100))
     middle, pairs = (mine + theirs) / 2, 60
     ends: list[list[np.ndarray]] = [[], []]
     for pair in range(pairs):
-        i, j = Node(1_000 * seed + pair), Node(1_000 * seed + pair + 500)
+        i, j = member(1_000 * seed + pair), member(1_000 * seed + pair + 500)
         momentum_of(i)[:], momentum_of(j)[:] = mine, theirs
-        request = i.offer()
-        answer, statistics = j.respond(request)
-        assert statistics.momentum_mixed == i.apply(request, answer).momentum_mixed == BLOCKS
+        offer = i.offer(with_moments=True)
+        answer, statistics = j.respond(offer)
+        assert statistics.momentum_mixed == i.apply(answer).momentum_mixed == BLOCKS
         ends[0].append(momentum_of(i))
         ends[1].append(momentum_of(j))
     peaks = [np.repeat(np.abs(m).reshape(-1, BLOCK).max(1), BLOCK) for m in (mine, theirs)]
@@ -77,23 +62,23 @@ def test_both_move_to_the_middle_of_what_they_had(seed: int) -> None:
         assert np.all(np.abs(off[is_free]) <= 6 * reach[is_free] / np.sqrt(3 * pairs))
 
 
-def test_x_goes_where_it_would_have_gone_without_momentum() -> None:
+def test_momentum_does_not_change_the_update() -> None:
     """The displacement is owed, and the sum over the pair kept: whatever momentum does must not touch it."""
     ends = []
     for has_momentum in (True, False):
-        i, j = Node(1, has_momentum), Node(2, has_momentum)
+        i, j = member(1, has_momentum), member(2, has_momentum)
         for _ in range(5):
-            request = i.offer()
-            i.apply(request, j.respond(request)[0])
-        ends.append((i.x, j.x, i.mixer.ranges, j.mixer.ref))
+            offer = i.offer(with_moments=True)
+            i.apply(j.respond(offer)[0])
+        ends.append((i.x, j.x, i.ranges, j.replica.store.ref))
     assert all(np.array_equal(a, b) for a, b in zip(*ends, strict=True))
 
 
-def test_the_answer_brings_what_the_responder_had_before() -> None:
-    """Had it mixed first, the asker would get a quarter of its own momentum back."""
-    i, j = Node(1), Node(2)
+def test_answer_holds_the_momentum_from_before_mixing() -> None:
+    """Had it mixed first, the offerer would get a quarter of its own momentum back."""
+    i, j = member(1), member(2)
     momentum_of(i)[:], momentum_of(j)[:] = 1.0, -1.0
-    answer, _ = j.respond(i.offer())
+    answer, _ = j.respond(i.offer(with_moments=True))
     assert answer.momentum is not None
     apart = np.unpackbits(answer.momentum.signs).mean()
     assert apart == 0.0, "all of it negative, as before; after mixing it is around 0"
@@ -101,50 +86,50 @@ def test_the_answer_brings_what_the_responder_had_before() -> None:
 
 
 def test_failed_blocks_keep_their_momentum_on_both_sides() -> None:
-    i, j = Node(1), Node(2)
-    request = i.offer()
-    request.checks[[3, 8]] ^= 1  # misread on the way
-    before = [momentum_of(node).copy().reshape(-1, BLOCK) for node in (i, j)]
-    answer, statistics = j.respond(request)
+    i, j = member(1), member(2)
+    offer = i.offer(with_moments=True)
+    offer.checks[[3, 8]] ^= 1  # misread on the way
+    before = [momentum_of(each).copy().reshape(-1, BLOCK) for each in (i, j)]
+    answer, statistics = j.respond(offer)
     assert (statistics.failed, statistics.momentum_mixed) == (2, BLOCKS - 2)
-    assert i.apply(request, answer).momentum_mixed == BLOCKS - 2
-    for node, old in zip((i, j), before, strict=True):
-        kept = (momentum_of(node).reshape(-1, BLOCK) == old).all(1)
+    assert i.apply(answer).momentum_mixed == BLOCKS - 2
+    for each, old in zip((i, j), before, strict=True):
+        kept = (momentum_of(each).reshape(-1, BLOCK) == old).all(1)
         assert np.flatnonzero(kept).tolist() == [3, 8]
 
 
-def test_the_momentum_of_a_late_answer_is_left_out() -> None:
+def test_late_answer_drops_its_momentum() -> None:
     """Its displacement is owed, at any age. Momentum is not, and forgets in ten steps."""
-    i, j = Node(1), Node(2)
-    request = i.offer()
-    answer, _ = j.respond(request)
-    i.mixer.give_up(request.blocks)
+    i, j = member(1), member(2)
+    offer = i.offer(with_moments=True)
+    answer, _ = j.respond(offer)
+    i.replica.give_up(1)
     x, momentum = i.x.copy(), momentum_of(i).copy()
-    assert i.apply(request, answer, was_given_up=True).momentum_mixed == 0
+    assert i.apply(answer).momentum_mixed == 0
     assert np.array_equal(momentum_of(i), momentum)
     assert not np.array_equal(i.x, x)
 
 
-def test_a_peer_without_momentum_answers_without() -> None:
-    i, j = Node(1), Node(2, has_momentum=False)
-    request = i.offer()
-    answer, statistics = j.respond(request)
+def test_peer_without_momentum_answers_without_it() -> None:
+    i, j = member(1), member(2, has_momentum=False)
+    offer = i.offer(with_moments=True)
+    answer, statistics = j.respond(offer)
     assert answer.momentum is None
-    assert (statistics.momentum_mixed, i.apply(request, answer).momentum_mixed) == (0, 0)
+    assert (statistics.momentum_mixed, i.apply(answer).momentum_mixed) == (0, 0)
 
 
 def test_the_same_seeds_send_the_same_bytes() -> None:
     """A run can be played again, random numbers and all; and no two bodies share theirs."""
     plays = []
     for _ in range(2):
-        i, j, bodies = Node(1), Node(2), []
+        i, j, bodies = member(1), member(2), []
         for _ in range(4):
-            request = i.offer()
-            answer, _ = j.respond(request)
-            i.apply(request, answer)
-            bodies += [encode_offer(request, BLOCKS).body, encode_answer(answer).body]
-            assert request.momentum is not None and answer.momentum is not None
-            bodies += [request.momentum.key, answer.momentum.key]
+            offer = i.offer(with_moments=True)
+            answer, _ = j.respond(offer)
+            i.apply(answer)
+            bodies += [encode_offer(offer, BLOCKS).body, encode_answer(answer).body]
+            assert offer.momentum is not None and answer.momentum is not None
+            bodies += [offer.momentum.key, answer.momentum.key]
         plays.append([*bodies, momentum_of(i).tobytes(), momentum_of(j).tobytes()])
     assert plays[0] == plays[1]
     keys = [key for key in plays[0] if isinstance(key, int)]
@@ -152,21 +137,21 @@ def test_the_same_seeds_send_the_same_bytes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_hostile_peer_turns_momentum_but_never_makes_it_longer(seed: int) -> None:
-    """Any scale, any plane, any key, as responder and as asker: what our own gradients built is the limit."""
+def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
+    """Any scale, any plane, any key, as responder and as offerer: what our own gradients built is the limit."""
     rng = np.random.default_rng(seed)
-    victim, liar = Node(seed), Node(seed + 50)
+    victim, liar = member(seed), member(seed + 50)
     peaks = np.abs(momentum_of(victim)).reshape(-1, BLOCK).max(1)
     for _ in range(200):
-        request = liar.offer()
-        assert request.momentum is not None
-        codes = np.clip(request.momentum.codes + rng.integers(-2, 14, BLOCKS), 0, 200).astype(np.uint8)
+        offer = liar.offer(with_moments=True)
+        assert offer.momentum is not None
+        codes = np.clip(offer.momentum.codes + rng.integers(-2, 14, BLOCKS), 0, 200).astype(np.uint8)
         planes = np.full((2, DIM // 8), rng.choice([0, 255]), np.uint8)
-        forged = replace(request.momentum, codes=codes, signs=planes[0], outer=planes[1] | 255)
-        answer, _ = victim.respond(replace(request, momentum=forged))
-        liar.mixer.give_up(request.blocks)
-        mine = victim.offer()
-        victim.apply(mine, replace(answer, failed=np.zeros(BLOCKS, np.bool_), momentum=forged))
+        forged = replace(offer.momentum, codes=codes, signs=planes[0], outer=planes[1] | 255)
+        answer, _ = victim.respond(replace(offer, momentum=forged))
+        liar.replica.forget(1)
+        victim.offer(with_moments=True)
+        victim.replica.apply(1, Incoming(replace(answer, failed=np.zeros(BLOCKS, np.bool_), momentum=forged)))
         assert np.all(np.abs(momentum_of(victim)).reshape(-1, BLOCK).max(1) <= peaks)
 
 
@@ -226,11 +211,11 @@ def test_an_exchange_averages_momentum_when_the_offer_says_so(glyphs: Dataset) -
 def test_a_trainer_without_momentum_neither_sends_nor_uses_it(glyphs: Dataset) -> None:
     """Its buffer then holds the last gradient, which is nobody's business."""
     one, other = a_trainer(glyphs, 1, momentum=0.0), a_trainer(glyphs, 2)
-    request = one.replica.offer(7, 0.5, False, with_momentum=True)
-    assert request is not None and request.momentum is None
-    request = other.replica.offer(8, 0.5, False, with_momentum=True)
-    assert request is not None and request.momentum is not None
+    offer = one.replica.offer(7, 0.5, with_moments=True, with_projections=False)
+    assert offer is not None and offer.part.momentum is None
+    offer = other.replica.offer(8, 0.5, with_moments=True, with_projections=False)
+    assert offer is not None and offer.part.momentum is not None
     before = momentum_in(one).copy()
-    answer, _ = one.replica.respond(request)
-    assert answer.momentum is None
+    answer, _ = one.replica.respond(Incoming(offer.part))
+    assert answer.part.momentum is None
     assert np.array_equal(momentum_in(one), before)

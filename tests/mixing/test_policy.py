@@ -10,8 +10,9 @@ import pytest
 
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
-from gossip.mixing.mixer import Mixer
+from gossip.mixing.replica import Replica, exchange
 from gossip.mixing.update import Update
 from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec.sections import TrainSpec
@@ -32,9 +33,9 @@ def trainer_of(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bo
 def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
     """Answer an offer that is so far away in every coordinate. Returns the share of the update that stays."""
     theirs, before = trainer.x + np.float32(distance), trainer.x.copy()
-    mixer = Mixer(theirs)
-    mixer.ranges[:] = trainer.replica.mixer.ranges[:] = 2 * distance
-    trainer.replica.respond(mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
+    replica = Replica(ArrayStore(theirs))
+    replica.coder.ranges[:] = trainer.replica.coder.ranges[:] = 2 * distance
+    exchange(replica, trainer.replica, 1.0, keys=(peer, b"us"))
     return float(np.mean(trainer.x - before)) / (distance / 2)
 
 

@@ -7,31 +7,33 @@ import pytest
 
 from gossip.data.recipes import find_recipe
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.mixer import Mixer
+from gossip.mixing.array_store import ArrayStore
+from gossip.mixing.replica import Replica, exchange
 from gossip.mixing.running_variances import RunningVariances
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 
 CHANNELS = 40
+_random = np.random.default_rng(1)
+SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))  # of four members
 
 
-def test_four_members_find_the_variance_of_all_samples() -> None:
-    """By exchanges in pairs, as the final averaging makes them."""
-    random = np.random.default_rng(1)
-    samples = random.normal(random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))
-    members = np.zeros((4, BLOCK), np.float32)
-    members[:, :CHANNELS], members[:, 100 : 100 + CHANNELS] = samples.mean(axis=1), samples.var(axis=1)
-    mixers = [Mixer(x, variances=RunningVariances([(slice(0, CHANNELS), slice(100, 100 + CHANNELS))])) for x in members]
-    for mixer in mixers:
-        mixer.ranges[:] = 16.0
+def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.ndarray]) -> None:
+    """Exchange in pairs, as the final averaging does. variances: share the memory of each member's."""
+    assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
+    for replica in replicas:
+        replica.coder.ranges[:] = 16.0
     for own, other in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
-        offer = mixers[own].offer(members[own], 1.0, skip_in_flight=True, bits=8)
-        assert offer is not None
-        answer, _ = mixers[other].respond(members[other], offer)
-        assert not mixers[own].apply(members[own], offer.offered, answer).failed
-    found = members[:, 100 : 100 + CHANNELS]
-    assert found == pytest.approx(np.tile(samples.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
-    assert samples.var(axis=1).mean(axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
+        assert not exchange(replicas[own], replicas[other], 1.0, bits=8).offerer.failed
+    assert np.array(variances) == pytest.approx(np.tile(SAMPLES.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
+
+
+def test_running_variances_become_those_of_all_samples() -> None:
+    means, variances = slice(0, CHANNELS), slice(100, 100 + CHANNELS)
+    members = np.zeros((4, BLOCK), np.float32)
+    members[:, means], members[:, variances] = SAMPLES.mean(axis=1), SAMPLES.var(axis=1)
+    replicas = [Replica(ArrayStore(x, running_variances=[(means, variances)])) for x in members]
+    assert_variances_of_all_samples(replicas, list(members[:, variances]))
 
 
 def test_where_a_model_has_them() -> None:

@@ -9,12 +9,9 @@ import pytest
 
 import gossip
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.config import DEFAULT_POLICY, TrustConfig
-from gossip.mixing.mixer import Mixer
-from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.config import TrustConfig
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update
-from gossip.rule import Layout
 from gossip.sim.workloads import WORKLOADS
 
 BLOCKS = 8
@@ -59,7 +56,7 @@ class Quadratic:
         return update_of(peer, change.reshape(BLOCKS, BLOCK))
 
     def let(self, update: Update) -> float:
-        """Make an update as a mixer does, but for rounding; the share of it that is left."""
+        """Make an update as a replica does, but for rounding; the share of it that is left."""
         share = self.trust.share_of(update)
         kept = update._replace(by=np.float32(share) * update.by)
         kept.add_to(self.x)
@@ -162,44 +159,6 @@ def test_a_few_members_put_up_with_all_but_gross_harm(others: int) -> None:
         model.let(model.update(peer, 0.01))
     assert model.let(model.update(BAD, 0.01, way=0.2)) == 1.0
     assert model.let(model.update(BAD, 0.01, way=2.0)) == 0.0
-
-
-def test_the_answer_says_what_was_left_of_an_update() -> None:
-    """So both sides change by the same, and the sum of their models stays what it was."""
-    draw = np.random.default_rng(2)
-    x = draw.normal(size=BLOCKS * BLOCK).astype(np.float32)
-    models = [x.copy(), x + np.float32(0.01) * draw.normal(size=x.size).astype(np.float32)]
-    policy = ExchangePolicy(Layout(BLOCKS), DEFAULT_POLICY)
-    mixers = [Mixer(models[0]), Mixer(models[1], policy=policy)]
-    for peer in HONEST:
-        policy.trust.share_of(update_of(peer, np.full((1, BLOCK), 1e-4, np.float32)))
-    total, gap = models[0] + models[1], np.linalg.norm(models[0] - models[1])
-    models[0] += np.float32(0.01)
-    total += np.float32(0.01)
-    offer = mixers[0].offer(models[0], 1.0, skip_in_flight=False)
-    assert offer is not None
-    before = models[1].copy()
-    answer, _ = mixers[1].respond(models[1], offer, peer=BAD)
-    mixers[0].apply(models[0], offer.offered, answer)
-    moved = np.sqrt(np.mean((models[1] - before) ** 2))
-    assert 0 < moved < 0.2 * gap / np.sqrt(x.size)
-    np.testing.assert_allclose(models[0] + models[1], total, atol=1e-5)
-
-
-def test_an_offerer_that_cuts_its_update_changes_the_sum() -> None:
-    """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
-    x = np.random.default_rng(2).normal(size=BLOCKS * BLOCK).astype(np.float32)
-    y, policy = x.copy(), ExchangePolicy(Layout(BLOCKS), DEFAULT_POLICY)
-    ours, theirs = Mixer(x, policy=policy), Mixer(y)
-    for peer in HONEST:
-        policy.share_of(update_of(peer, np.full((1, BLOCK), 1e-3, np.float32)))
-    x += np.float32(0.01)
-    x_before, y_before = x.copy(), y.copy()
-    offer = ours.offer(x, 1.0, skip_in_flight=False)
-    ours.apply(x, offer.offered, theirs.respond(y, offer)[0], peer=BAD)
-    cancels, stays = (np.abs(left) < 1e-6 for left in (x - x_before + y - y_before, x - x_before))
-    assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
-    assert ours.applied_in_part == 1
 
 
 @pytest.mark.parametrize(("way", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["an aim of its own", "unusual data"])

@@ -12,6 +12,7 @@ from gossip.codec import Float32
 from gossip.codec.projections import PARAMETERS_MAX, Group, Tensor, attach, detach
 from gossip.kernels import low_rank as kernels
 from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
@@ -19,6 +20,7 @@ from gossip.protocol.interface import events as ev
 from gossip.rule import Rule
 from gossip.rule.low_rank import LowRank
 from gossip.spec.sections import TrainSpec
+from gossip.training.interface import Where
 from gossip.training.optimizer import Optimizer
 from tests.rule.exchanges import apply, exchange, offer, respond
 
@@ -32,11 +34,11 @@ def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
     """After one step. All members' gradients have the same inputs, and their own errors at the outputs."""
     x, segments = np.ones(SIZE, np.float32), np.array([(0, trained, TRAINED)], SEGMENT)
     state = Optimizer(TrainSpec(optimizer=optimizer, weight_decay=0.0), segments, SIZE)
-    given = {"shares_momentum": optimizer == "sgd", "config": PolicyConfig(rule=Rule(codec=Float32()))}
-    replica = Replica(x, state, Frozen(segments, SIZE), seed=seed, tensors=TENSORS, **given)
+    store = ArrayStore(x, state, Frozen(segments, SIZE), shares_momentum=optimizer == "sgd", tensors=TENSORS)
+    replica = Replica(store, seed, PolicyConfig(rule=Rule(codec=Float32())))
     errors = np.random.default_rng(seed).standard_normal(ROWS)
     state.step(x, np.append(np.outer(errors, np.linspace(1, 2, COLUMNS)), errors).astype(np.float32), 0.01)
-    return SimpleNamespace(replica=replica, x=x, **state.arrays)
+    return SimpleNamespace(replica=replica, store_thread=Where.TRAINER, x=x, **state.arrays)
 
 
 def test_the_kernels_are_matrix_products() -> None:

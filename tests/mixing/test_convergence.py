@@ -1,0 +1,103 @@
+"""Swarms that train for hundreds of steps. Most run on the array store only, whose exchanges take less time."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.statistics import MixStatistics
+from tests.mixing.members import BLOCKS, DIM, Member, NewStore, array_store, device_store
+from tests.mixing.test_replica import largest_value_beside_a_liar
+
+
+class Swarm:
+    """Each member has its own noisy quadratic loss. The optimum of their sum is the mean of their optima.
+
+    Curvatures span two orders of magnitude from block to block, as do the layers of a network.
+    """
+
+    def __init__(self, new_store: NewStore, seed: int, lost: float = 0.0) -> None:
+        self.rng = np.random.default_rng(seed)
+        self.optima = self.rng.normal(size=(4, DIM))
+        self.curvature = np.repeat(np.exp2(self.rng.uniform(-6, 0, BLOCKS)), BLOCK)
+        self.members = [Member(new_store, np.zeros(DIM), number) for number in range(4)]
+        self.lost = lost
+
+    def train(self, steps: int, every: int, fraction: float, rate: float) -> list[MixStatistics]:
+        """Make steps with a rate that falls to 0 as a cosine. Returns the statistics of each exchange."""
+        seen = []
+        for step in range(steps):
+            rate_now = rate * (1 + np.cos(np.pi * step / steps)) / 2
+            for number, member in enumerate(self.members):
+                noise = 0.3 * self.rng.standard_normal(DIM, np.float32)
+                gradient = self.curvature * (member.x - self.optima[number] + noise)
+                member.x -= (rate_now * gradient).astype(np.float32)
+                if (step + number) % every == 0:
+                    seen.append(self.exchange(number, fraction))
+        return seen
+
+    def exchange(self, number: int, fraction: float) -> MixStatistics:
+        member, peer = self.members[number], self.members[self.rng.choice([n for n in range(4) if n != number])]
+        answer, done = peer.respond(member.offer(fraction), member.key)
+        if self.rng.random() < self.lost:
+            member.replica.forget(1)
+        else:
+            member.apply(answer, peer=peer.key)
+        return done
+
+    def distance(self) -> float:
+        """Largest distance of a member from the swarm's mean, rms."""
+        mean = np.mean([member.x for member in self.members], 0)
+        return max(float(np.sqrt(np.mean((member.x - mean) ** 2))) for member in self.members)
+
+    def error(self) -> float:
+        """Distance of the swarm's mean from the optimum of all data, rms, weighted by curvature."""
+        off = np.mean([member.x for member in self.members], 0) - self.optima.mean(0)
+        return float(np.sqrt(np.mean(self.curvature * off**2) / self.curvature.mean()))
+
+
+@pytest.mark.parametrize(
+    ("new_store", "seed", "every", "fraction"),
+    [(array_store, 1, 4, 0.25), (array_store, 2, 8, 0.5), (array_store, 3, 8, 1.0), (device_store, 1, 4, 0.25)],
+)
+def test_swarm_converges_to_the_optimum_of_all_data(
+    new_store: NewStore, seed: int, every: int, fraction: float
+) -> None:
+    swarm = Swarm(new_store, seed)
+    seen = swarm.train(800, every, fraction, rate=0.1)
+    apart = float(np.sqrt(np.mean((swarm.optima - swarm.optima.mean(0)) ** 2)))
+    late = seen[len(seen) // 2 :]
+    failed = sum(s.failed for s in late) / sum(s.blocks for s in late)
+    assert swarm.distance() < 0.04 * apart
+    assert swarm.error() < 0.1 * apart
+    assert failed < 0.15
+
+
+def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
+    """A lost answer leaves one of two displaced: the mean wanders a little, and the swarm still agrees."""
+    swarm = Swarm(array_store, seed=4, lost=0.2)
+    swarm.train(800, every=4, fraction=0.5, rate=0.1)
+    assert swarm.distance() < 0.03
+    assert swarm.error() < 0.2
+
+
+@pytest.mark.slow
+def test_swarm_disagreement_falls_with_the_learning_rate() -> None:
+    distances = []
+    for rate in (0.1, 0.01):
+        swarm = Swarm(array_store, seed=5)
+        swarm.train(400, every=4, fraction=0.5, rate=0.1)
+        for _ in range(100):
+            for number, member in enumerate(swarm.members):
+                member.x -= (rate * swarm.curvature * (member.x - swarm.optima[number])).astype(np.float32)
+            for number in range(4):
+                swarm.exchange(number, 0.5)
+        distances.append(swarm.distance())
+    assert distances[1] < 0.25 * distances[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_one_liar_cannot_make_us_take_its_block_in_a_long_run(seed: int) -> None:
+    assert largest_value_beside_a_liar(array_store, seed, rounds=600) < 2

@@ -1,0 +1,643 @@
+"""The exchange, from the offer to the answer: every test has the same outcome on every parameter store.
+
+The fixtures of conftest.py give the stores. tests/torch/test_exchange.py runs the same tests on PyTorch's tensors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from gossip.codec.answer import Answer, Copies
+from gossip.codec.unreadable_blocks import LOST_AFTER
+from gossip.errors import InvariantError
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.momentum import BLOCK_BYTES
+from gossip.kernels.ranges import GROWTH_MAX, RANGE_CODE_MAX, RANGES
+from gossip.mixing.device_store import SLICE_OFFERS
+from gossip.mixing.replica import Incoming
+from gossip.mixing.second_moments import SecondMoments
+from gossip.mixing.statistics import MixStatistics
+from gossip.mixing.update import Update
+from gossip.mixing.warmup import warm_up
+from tests.mixing.members import BETAS, BLOCKS, DIM, STEPS, Adam, Member, NewStore, array_store, pair, total
+
+ROUNDING = 4 * np.spacing(np.float32(8))  # of a sum of two models, after one exchange
+ALL_BLOCKS = np.arange(BLOCKS, dtype=np.int32)
+norm = np.linalg.norm
+
+
+def converges(i: Member, j: Member, fraction: float, rounds: int, distance: float) -> bool:
+    """Whether exchanges in both directions bring all values within this distance."""
+    for _ in range(rounds):
+        i.exchange_with(j, fraction)
+        j.exchange_with(i, fraction)
+        if np.abs(i.x - j.x).max() < distance:
+            return True
+    return False
+
+
+# -- Two members ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, seed: int) -> None:
+    i, j = pair(new_store, seed)
+    before, distance = total(i, j), norm(i.x - j.x)
+    done = i.exchange_with(j).responder
+    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert done.failed == 0
+    assert norm(i.x - j.x) < 0.5 * distance
+    assert done.relative_distance == pytest.approx(distance / norm(j.x), rel=0.2)
+
+
+def test_first_exchange_after_a_normally_distributed_step_fails_no_block(new_store: NewStore) -> None:
+    """No exchange has adapted the ranges yet: they follow from the measured drift alone."""
+    i, j = pair(new_store, movement=0.0, blocks=300)
+    for member in (i, j):
+        member.step(0.01)
+    assert i.exchange_with(j).offerer.failed == 0
+
+
+def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore) -> None:
+    i, j = pair(new_store)
+    before, rows = total(i, j), (i.rows.copy(), j.rows.copy())
+    offer = i.offer(1 / 3)
+    i.apply(j.respond(offer)[0])
+    assert offer.blocks.size == BLOCKS // 3
+    for member, old in zip((i, j), rows, strict=True):
+        assert np.flatnonzero((member.rows != old).any(1)).tolist() == offer.blocks.tolist()
+    assert np.abs(total(i, j) - before).max() <= ROUNDING
+
+
+@pytest.mark.parametrize(("bits", "left"), [(3, 0.7), (4, 0.4), (8, 0.12)])
+@pytest.mark.parametrize("offers", [True, False], ids=["offers", "answers"])
+def test_device_store_exchanges_with_array_store(
+    new_device_store: NewStore, offers: bool, bits: int, left: float
+) -> None:
+    on_device, in_array = pair(new_device_store, other_store=array_store, blocks=300)
+    i, j = (on_device, in_array) if offers else (in_array, on_device)
+    before, distance = total(i, j), norm(i.x - j.x)
+    assert i.exchange_with(j, bits=bits).offerer.failed < 6
+    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert norm(i.x - j.x) < left * distance
+
+
+def test_exchanges_without_training_converge(new_store: NewStore) -> None:
+    """The end of a run: ranges follow the disagreement down until float32 has nothing left to tell apart."""
+    i, j = pair(new_store, 7)
+    assert converges(i, j, 1.0, rounds=60, distance=1e-5)
+
+
+def test_padding_stays_zero(new_store: NewStore) -> None:
+    start = np.append(np.ones(DIM - 100), np.zeros(100))
+    i, j = (Member(new_store, start, seed) for seed in (1, 2))
+    for member in (i, j):
+        member.step(0.01)
+        member.x[-100:] = 0
+    for _ in range(3):
+        i.exchange_with(j)
+    assert not i.x[-100:].any()
+    assert not j.x[-100:].any()
+
+
+def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
+    """A loop may warm up while another in its process has an exchange in flight."""
+    (i, j), (same_i, same_j) = pair(new_store, 8), pair(new_store, 8)
+    same_i.exchange_with(same_j)
+    offer = i.offer()
+    warm_up()
+    i.apply(j.respond(offer)[0])
+    assert np.array_equal(i.x, same_i.x)
+    assert np.array_equal(j.x, same_j.x)
+    assert i.replica.counters() == same_i.replica.counters()
+    assert np.array_equal(i.replica.in_flight, same_i.replica.in_flight)
+
+
+# -- Choosing blocks -----------------------------------------------------------------------------------
+
+
+def test_offer_holds_the_free_blocks_that_moved_most(new_store: NewStore) -> None:
+    """The model is so small that it is one slice of a device store."""
+    member = Member(new_store, np.zeros(2 * SLICE_OFFERS * BLOCK))
+    member.rows[[1, 3, 5]] = np.array([[0.5], [2.0], [1.0]])
+    assert member.offer(0.3, 1).blocks.tolist() == [3, 5]
+    blocks = member.offer(0.3, 2).blocks.tolist()
+    assert 1 in blocks and {3, 5}.isdisjoint(blocks), "3 and 5 are in flight"
+    assert member.offer(0.3, 3, skip_in_flight=False).blocks.tolist() == [3, 5]
+
+
+def test_offers_hold_the_requested_share_of_the_model(new_store: NewStore) -> None:
+    """Also where the model is not a whole number of slices."""
+    i, j = pair(new_store, blocks=100)
+    assert [i.exchange_with(j, 0.3).offerer.blocks for _ in range(4)] == [30] * 4
+
+
+def test_offers_take_the_oldest_blocks_when_nothing_moves(new_store: NewStore) -> None:
+    i, j = pair(new_store, movement=0.0)
+    seen: list[int] = []
+    for _ in range(3):
+        offer = i.offer(1 / 3)
+        seen += offer.blocks.tolist()
+        i.apply(j.respond(offer)[0])
+    assert sorted(seen) == list(range(BLOCKS))
+
+
+@pytest.mark.parametrize("movement", [0.0, 0.01])
+def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStore, movement: float) -> None:
+    """Each pass through the model takes a third of every slice. The first pass begins anywhere."""
+    i, j = pair(new_device_store, 1, movement, blocks=60)
+    seen: set[int] = set()
+    for _ in range((SLICE_OFFERS + 1) * 5):
+        offer = i.offer(4 / 60)
+        assert np.ptp(offer.blocks) < SLICE_OFFERS * 4
+        seen.update(offer.blocks.tolist())
+        i.apply(j.respond(offer)[0])
+    assert seen == set(range(60))
+
+
+def test_device_store_slices_find_the_blocks_that_moved_most(new_device_store: NewStore) -> None:
+    i, j = pair(new_device_store, 1, blocks=60)
+    while 59 not in (offer := i.offer(4 / 60)).blocks:  # to the end of a pass
+        i.apply(j.respond(offer)[0])
+    i.replica.forget(1)
+    moved = np.arange(1, 60, SLICE_OFFERS)
+    i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
+    offered = [i.offer(4 / 60, number).blocks for number in range(5)]
+    assert np.concatenate(offered).tolist() == moved.tolist()
+
+
+def test_offer_is_whole_when_blocks_are_newer_than_the_restored_counters(
+    new_store: NewStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large checkpoint is written while exchanges go on, so its blocks may be newer than its count of exchanges."""
+    monkeypatch.setattr("gossip.mixing.selection.EXACT_MAX", 5)
+    i, j = pair(new_store, 1)
+    counters = i.replica.counters()
+    for _ in range(3):
+        i.exchange_with(j)
+    i.replica.restore_counters(counters)
+    assert i.offer(1 / 3).blocks.size == BLOCKS // 3
+
+
+# -- Open offers and late answers ----------------------------------------------------------------------
+
+
+def test_give_up_frees_the_blocks_once(new_store: NewStore) -> None:
+    i, _ = pair(new_store, 1)
+    assert i.offer(exchange_id=1) is not None
+    assert i.offer(exchange_id=2) is None
+    assert (i.replica.in_flight == 1).all()
+    i.replica.give_up(1)
+    assert i.offer(exchange_id=3) is not None
+    i.replica.give_up(1)
+    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+
+
+def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
+    """The peer has moved long ago. The step size is the old offer's, whatever has happened to our ranges since."""
+    i, j = pair(new_store, 2)
+    before = total(i, j)
+    answer, _ = j.respond(i.offer(exchange_id=1))
+    i.replica.give_up(1)
+    for _ in range(5):
+        i.exchange_with(j)
+    assert i.offer(exchange_id=2) is not None
+    i.apply(answer, 1)
+    assert np.abs(total(i, j) - before).max() <= 1e-5
+    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+
+
+@pytest.mark.parametrize("is_late", [True, False], ids=["late", "in time"])
+def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStore, is_late: bool) -> None:
+    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
+    before, distance, squares = total(i, j), norm(i.x - j.x), i.adam.squares.copy()
+    answer, _ = j.respond(i.offer(with_moments=True))
+    assert answer.momentum is not None
+    if is_late:
+        i.replica.give_up(1)
+    assert i.apply(answer).momentum_mixed == (0 if is_late else BLOCKS)
+    assert np.array_equal(i.adam.squares, squares) == is_late
+    assert np.abs(total(i, j) - before).max() <= ROUNDING and norm(i.x - j.x) < 0.5 * distance
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True], ids=["applied", "forgotten"])
+def test_answer_to_a_closed_exchange_raises(new_store: NewStore, is_forgotten: bool) -> None:
+    i, j = pair(new_store)
+    answer, _ = j.respond(i.offer())
+    if is_forgotten:
+        i.replica.forget(1)
+    else:
+        i.apply(answer)
+    before = i.x.copy()
+    with pytest.raises(InvariantError, match="is not open"):
+        i.replica.apply(1, Incoming(answer))
+    assert np.array_equal(i.x, before) and not i.replica.in_flight.any()
+
+
+def test_answer_to_another_offer_raises(new_store: NewStore) -> None:
+    i, j = pair(new_store, 3)
+    answer, _ = j.respond(i.offer(exchange_id=1))
+    i.offer(1 / 3, exchange_id=2, skip_in_flight=False)
+    with pytest.raises(InvariantError, match="to an offer of 4"):
+        i.replica.apply(2, Incoming(answer))
+
+
+def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
+    """If both exchanges moved a block half way, the members would swap their values."""
+    i, j = pair(new_store)
+    before, distances, rows = total(i, j), norm(i.rows - j.rows, axis=1), i.rows.copy()
+    ours, theirs = i.offer(0.5), j.offer()
+    to_theirs, _ = i.respond(theirs, crossing=[1, 99])  # an id that is not open is ignored
+    assert np.flatnonzero((i.rows == rows).all(1)).tolist() == ours.blocks.tolist()
+    to_ours, _ = j.respond(ours)
+    assert i.apply(to_ours).failed == j.apply(to_theirs).failed == 0
+    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert (norm(i.rows - j.rows, axis=1) < 0.5 * distances).all()
+
+
+# -- Ranges, and blocks that are not finite ------------------------------------------------------------
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf, 1.5 * MAGNITUDE_MAX])
+def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewStore, bad: float) -> None:
+    i, j = pair(new_store, 4)
+    i.rows[5, 17] = bad
+    ours, theirs = i.rows[5].copy(), j.rows[5].copy()
+    assert i.offer().blocks.tolist() == [block for block in range(BLOCKS) if block != 5]
+    answer, done = i.respond(j.offer())
+    assert np.flatnonzero(answer.failed).tolist() == [5]
+    assert done.failed == j.apply(answer).failed == 1
+    assert np.array_equal(i.rows[5], ours, equal_nan=True) and np.array_equal(j.rows[5], theirs)
+    i.x[:] = bad
+    assert i.offer(exchange_id=2, skip_in_flight=False) is None
+
+
+def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store: NewStore) -> None:
+    i, j = pair(new_store, 4)
+    good = i.rows[5].copy()
+    i.rows[5, 17] = np.nan
+    assert j.exchange_with(i).offerer.failed == 1
+    i.rows[5] = good
+    for _ in range(3):
+        i.exchange_with(j)
+    assert norm(i.rows[5] - j.rows[5]) < 0.5 * 0.01 * np.sqrt(2 * BLOCK)
+
+
+def test_offer_with_a_far_wider_range_is_refused(new_store: NewStore) -> None:
+    i, j = pair(new_store, 5)
+    offer, before = i.offer(), j.x.copy()
+    _, done = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
+    assert done.refused == done.failed == BLOCKS
+    assert np.array_equal(j.x, before)
+
+
+def test_answer_with_the_widest_range_code_widens_ranges_by_a_tenth_at_most(new_store: NewStore) -> None:
+    one, liar, honest, *_ = swarm(new_store, strayed=0)
+    one.step(1e-3)
+    answer, _ = liar.respond(one.offer(), one.key)
+    before = one.ranges.copy()
+    one.apply(replace(answer, range_codes=np.full(BLOCKS, RANGE_CODE_MAX, np.uint8)), peer=liar.key)
+    assert (one.ranges / before).max() == pytest.approx(GROWTH_MAX) == 1.1
+    one.step(1e-3)
+    assert one.exchange_with(honest).offerer.failed == 0
+
+
+def test_distant_blocks_stay_until_their_ranges_have_grown(new_store: NewStore) -> None:
+    i, j = pair(new_store)
+    j.replica.load(ALL_BLOCKS, i.rows + np.float32(0.2), np.zeros(BLOCKS, np.uint8))
+    ours, theirs = i.x.copy(), j.x.copy()
+    assert i.exchange_with(j).offerer.failed == BLOCKS
+    assert np.array_equal(i.x, ours) and np.array_equal(j.x, theirs)
+    failed = [i.exchange_with(j).offerer.failed for _ in range(6)]
+    assert failed[-1] == 0 and np.abs(i.x - j.x).max() < 0.05
+
+
+# -- Repair of blocks that no peer can read ------------------------------------------------------------
+
+STRAYED = 3
+
+
+def swarm(new_store: NewStore, size: int = 5, strayed: int = 1, by: float = 12.0) -> list[Member]:
+    """Members that know each other's ranges. Then one block of the first `strayed` gets the same noise of rms `by`."""
+    start = np.random.default_rng(0).normal(0, 0.1, DIM)
+    members = [Member(new_store, start, seed) for seed in range(size)]
+    for _ in range(3):
+        for member in members:
+            member.step(1e-3)
+        for number, member in enumerate(members):
+            member.exchange_with(members[(number + 1) % size])
+    for member in members[:strayed]:
+        member.rows[STRAYED] += np.random.default_rng(9).normal(0, by, BLOCK).astype(np.float32)
+    return members
+
+
+def ask_liar(member: Member, fraction: float = 1.0) -> MixStatistics:
+    """The liar fails every block, and gives a million where it is asked for its values."""
+    offer = member.offer(fraction)
+    n, asked = offer.blocks.size, offer.offered.lost
+    copies = Copies(np.full(asked, 1e6, np.float32), np.full(asked * BLOCK, 127, np.int8)) if asked else None
+    answer = Answer(np.full(n, 100, np.uint8), np.ones(n, np.bool_), np.zeros(n * BLOCK, np.int8), copies=copies)
+    return member.apply(answer, peer=b"liar")
+
+
+def test_noisy_block_is_repaired_within_four_rounds_of_training(new_store: NewStore) -> None:
+    one, *others = members = swarm(new_store, by=0.3)
+    for number, peer in enumerate(others):
+        for member in members:
+            member.step(1e-3)
+        one.exchange_with(peer)
+        peer.exchange_with(one)
+        peer.exchange_with(others[(number + 1) % len(others)])
+    assert all((one.rows[STRAYED] - peer.rows[STRAYED]).std() < 0.005 for peer in others)
+
+
+def test_lost_block_is_replaced_by_the_next_peers(new_store: NewStore) -> None:
+    one, *others = swarm(new_store)
+    before = [peer.rows[STRAYED].copy() for peer in others]
+    for peer in others[:LOST_AFTER]:
+        one.exchange_with(peer)
+    assert one.replica.coder.lost_blocks().tolist() == [STRAYED] and np.abs(one.rows[STRAYED]).max() > 5
+    done, given = one.exchange_with(others[0]).offerer, others[0].rows[STRAYED]
+    assert done.taken == (STRAYED,) and done.failed == 0
+    assert np.abs(one.rows[STRAYED] - given).max() < np.abs(given).max() / 250
+    assert all(np.abs(peer.rows[STRAYED] - old).max() < 0.1 for peer, old in zip(others, before, strict=True))
+    assert one.exchange_with(others[1]).offerer.failed == 0 and not one.replica.coder.lost_blocks().size
+
+
+def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
+    """The block is then in another row of the message than of the model, and not in every slice."""
+    one, *others = swarm(new_store)
+    taken = [one.exchange_with(others[number % 3], 1 / 6).offerer.taken for number in range(10)]
+    assert taken.count((STRAYED,)) == 1
+    assert np.abs(one.x - others[0].x).max() < 0.02
+
+
+def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
+    """Two members with the same strayed block can read each other's, however often they meet."""
+    one, twin, *others = swarm(new_store, strayed=2)
+    for _ in range(3):
+        one.ranges[STRAYED] = twin.ranges[STRAYED] = 0.5
+        one.exchange_with(twin)
+    for peer in [others[0], twin, others[0], twin, others[1], twin, others[2]]:
+        assert one.exchange_with(peer).offerer.failed == (peer is not twin)
+    assert one.exchange_with(others[0]).offerer.taken == (STRAYED,)
+
+
+def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
+    """The block is then offered as usual, until three more peers could not read it."""
+    one, other, *rest = swarm(new_store, strayed=2)
+    for peer in rest:
+        one.exchange_with(peer)
+        other.exchange_with(peer)
+    assert one.exchange_with(other).offerer.taken == () and not one.replica.coder.lost_blocks().size
+    for peer in rest:
+        one.exchange_with(peer)
+    assert one.exchange_with(rest[0]).offerer.taken == (STRAYED,)
+
+
+@pytest.mark.parametrize("fraction", [1.0, 0.25])
+def test_pair_with_a_strayed_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
+    """Neither can know which of them strayed: they widen their ranges and meet in the middle."""
+    one, other = swarm(new_store, 2, by=0.3)
+    assert converges(one, other, fraction, rounds=100, distance=1e-3)
+
+
+def largest_value_beside_a_liar(new_store: NewStore, seed: int, rounds: int) -> float:
+    """The liar fails whatever it is offered, so often that honest failures beside its own are to be expected."""
+    rng, members = np.random.default_rng(seed), swarm(new_store, 3, strayed=0)
+    for _ in range(rounds):
+        for member in members:
+            member.step(1e-3)
+            if (peer := members[rng.integers(3)]) is member:
+                ask_liar(member, 0.25)
+            else:
+                member.exchange_with(peer, 0.25)
+    return max(np.abs(member.x).max() for member in members)
+
+
+def test_one_liar_cannot_make_us_take_its_block(new_store: NewStore) -> None:
+    assert largest_value_beside_a_liar(new_store, seed=1, rounds=50) < 2
+
+
+def test_copy_far_larger_than_the_lost_block_is_not_taken(new_store: NewStore) -> None:
+    """The peer that is asked for its values may be a liar."""
+    one, *others = swarm(new_store)
+    for peer in others[:LOST_AFTER]:
+        one.exchange_with(peer)
+    assert one.replica.coder.lost_blocks().size
+    assert ask_liar(one).taken == () and np.abs(one.x).max() < 100
+
+
+def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
+    one, *liars = swarm(new_store, strayed=0)
+    for number, liar in enumerate(liars * 3):
+        offer = liar.offer(exchange_id=number, skip_in_flight=False)
+        assert one.respond(replace(offer, checks=offer.checks + np.uint16(1)), liar.key)[1].failed == BLOCKS
+    assert not one.replica.coder.lost_blocks().size
+
+
+# -- The defence ---------------------------------------------------------------------------------------
+
+
+def expect_updates(member: Member, length: float) -> None:
+    """Five peers have each sent an update of this length."""
+    levels, by = np.ones((1, BLOCK), np.int8), np.full(1, length, np.float32)
+    for number in range(5):
+        member.replica.policy.share_of(Update(bytes([number]), ALL_BLOCKS[:1], levels, by, length))
+
+
+@pytest.mark.parametrize("fraction", [1.0, 0.5])
+def test_responder_that_cuts_a_long_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
+    """Its answer says what is left of the update, so both sides move by the same amount."""
+    i, j = pair(new_store, 2)
+    expect_updates(j, 1e-4)
+    before, theirs, distance = total(i, j), j.x.copy(), norm(i.x - j.x)
+    done = i.exchange_with(j, fraction).responder
+    assert not done.is_followed and done.failed == 0
+    assert 0 < norm(j.x - theirs) < 0.1 * distance
+    assert np.abs(total(i, j) - before).max() <= 1e-5
+
+
+def test_offerer_that_cuts_a_long_update_changes_the_sum(new_store: NewStore) -> None:
+    """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
+    i, j = pair(new_store, 2, movement=0.0)
+    expect_updates(i, 1e-3)
+    i.x += np.float32(0.01)
+    before, ours = total(i, j), i.x.copy()
+    assert not i.exchange_with(j).offerer.is_followed
+    cancels, stays = (np.abs(left) < 1e-6 for left in (total(i, j) - before, i.x - ours))
+    assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
+    assert i.replica.applied_in_part == 1
+
+
+def test_moments_are_dropped_when_the_defence_cuts_their_update(new_store: NewStore) -> None:
+    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
+    expect_updates(j, 1e-4)
+    squares = j.adam.squares.copy()
+    done = i.exchange_with(j, with_moments=True)
+    assert done.offerer.momentum_mixed == done.responder.momentum_mixed == 0
+    assert np.array_equal(j.adam.squares, squares)
+
+
+# -- Blocks of a coarse download -----------------------------------------------------------------------
+
+
+def with_coarse_newcomer(new_store: NewStore, noise: float) -> tuple[Member, Member]:
+    donor, newcomer = pair(new_store, movement=1.2 * noise)
+    values = donor.rows + np.random.default_rng(1).normal(0, noise, donor.rows.shape).astype(np.float32)
+    newcomer.replica.load(ALL_BLOCKS, values, np.zeros(BLOCKS, np.uint8), noise=np.full(BLOCKS, noise, np.float32))
+    return donor, newcomer
+
+
+def test_coarse_block_is_not_offered_and_is_refined_without_moving_the_peer(new_store: NewStore) -> None:
+    donor, newcomer = with_coarse_newcomer(new_store, 1e-3)
+    before = donor.x.copy()
+    assert newcomer.offer() is None
+    donor.exchange_with(newcomer)
+    assert np.array_equal(donor.x, before) and (newcomer.x - before).std() < 0.7e-3
+    assert newcomer.offer().blocks.size == BLOCKS
+
+
+def test_coarse_block_is_averaged_once_it_has_moved_further_than_its_error(new_store: NewStore) -> None:
+    donor, newcomer = with_coarse_newcomer(new_store, 1e-3)
+    newcomer.rows[7] += np.random.default_rng(2).normal(0, 2.5e-3, BLOCK).astype(np.float32)
+    assert newcomer.offer().blocks.tolist() == [7]
+    before = donor.rows.copy()
+    donor.exchange_with(newcomer)
+    assert np.flatnonzero((donor.rows != before).any(1)).tolist() == [7]
+
+
+# -- Adam's second moments -----------------------------------------------------------------------------
+
+
+def with_adam(new_store: NewStore, seed: int, sizes: np.ndarray) -> Member:
+    """A member with gradients of these sizes, after a step from the common start."""
+    member = Member(new_store, np.random.default_rng(0).normal(size=DIM), seed, Adam.of(seed, sizes))
+    member.sign_step(0.01)
+    return member
+
+
+def exchange_moments(one: Member, other: Member) -> int:
+    """Returns the number of blocks whose moments were averaged."""
+    done = one.exchange_with(other, with_moments=True)
+    assert done.offerer.momentum_mixed == done.responder.momentum_mixed
+    return done.offerer.momentum_mixed
+
+
+def forge_moments(victim: Member, liar: Member, code: int, level: int) -> None:
+    planes = np.full(BLOCKS * BLOCK_BYTES, level, np.uint8)
+    for _ in range(40):
+        offer = liar.offer(with_moments=True)
+        forged = replace(offer.momentum, codes=np.full(BLOCKS, code, np.uint8), signs=planes, outer=planes)
+        liar.apply(replace(victim.respond(replace(offer, momentum=forged))[0], momentum=None))
+    assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
+
+
+UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # sizes of gradients
+FIRST_HALF_SILENT = np.repeat([1e-4, 1.0], DIM // 2)
+
+
+def test_second_moments_agree_with_the_kernel(new_store: NewStore) -> None:
+    i, j = with_adam(new_store, 1, np.linspace(0.5, 1, DIM)), with_adam(new_store, 2, np.linspace(1, 0.5, DIM))
+    offer, expected = i.offer(0.5, with_moments=True), j.adam.squares.copy()
+    SecondMoments(expected).mix(offer.blocks, offer.momentum)
+    assert j.respond(offer)[1].momentum_mixed == BLOCKS // 2
+    np.testing.assert_allclose(j.adam.squares, expected, rtol=1e-4)
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-3])
+def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, scale: float) -> None:
+    """Also where its loss is a thousandth of the peer's, since it is an average there and a sum here."""
+    silent = with_adam(new_store, 1, scale * FIRST_HALF_SILENT)
+    other = with_adam(new_store, 2, FIRST_HALF_SILENT[::-1])
+    before = silent.adam.squares.copy()
+    for _ in range(12):
+        assert exchange_moments(silent, other) == BLOCKS
+    roots = np.sqrt(silent.adam.squares / before)
+    assert np.median(roots[: DIM // 2]) > 3_000, "about as large as where it has gradients"
+    assert 0.3 < np.median(roots[DIM // 2 :]) < 1.1
+
+
+@pytest.mark.parametrize("level", [0, 255])
+@pytest.mark.parametrize("code", [1, 200])
+def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int, level: int) -> None:
+    """A peer may shorten our steps, but never below those of our largest gradients."""
+    victim = with_adam(new_store, 1, UNEVEN)
+    largest = victim.adam.squares.max()
+    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code, level)
+    assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
+
+
+@pytest.mark.parametrize("level", [0, 255])
+@pytest.mark.parametrize("code", [1, 200])
+def test_forged_second_moments_keep_steps_within_four_learning_rates(
+    new_bounding_store: NewStore, code: int, level: int
+) -> None:
+    victim = with_adam(new_bounding_store, 1, UNEVEN)
+    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code, level)
+    assert victim.adam.step_lengths().max() < 4.004
+
+
+def test_steps_exceed_the_learning_rate_where_only_we_have_a_gradient(new_store: NewStore) -> None:
+    """Otherwise the mean model would learn this member's classes more slowly the more members there are."""
+    ours, other = with_adam(new_store, 1, FIRST_HALF_SILENT[::-1]), with_adam(new_store, 2, FIRST_HALF_SILENT)
+    ours.adam.means[:] = np.sqrt(ours.adam.squares / (1 - BETAS[1] ** STEPS))
+    exchange_moments(ours, other)
+    assert np.median(ours.adam.step_lengths()[: DIM // 2]) == pytest.approx(2.0, rel=0.1)
+
+
+def test_second_moments_are_neither_sent_nor_taken_before_the_first_step(new_store: NewStore) -> None:
+    newcomer, other = with_adam(new_store, 1, np.zeros(DIM)), with_adam(new_store, 2, np.ones(DIM))
+    assert newcomer.offer(with_moments=True).momentum is None
+    assert exchange_moments(other, newcomer) == 0 and not newcomer.adam.squares.any()
+
+
+# -- A swarm -------------------------------------------------------------------------------------------
+
+
+def test_block_that_moves_far_more_than_the_median_stays_readable(new_store: NewStore) -> None:
+    """A block that moves a thousand times further than the median needs a range far above 16 x the median."""
+    rng = np.random.default_rng(6)
+    i, j = (Member(new_store, np.ones(DIM), seed) for seed in (1, 2))
+    scale = np.full(DIM, 1e-4)
+    scale[:BLOCK] = 0.1
+    for _ in range(100):
+        for member in (i, j):
+            member.x += (scale * rng.normal(size=DIM)).astype(np.float32)
+        i.exchange_with(j)
+    apart = np.abs(i.x - j.x)
+    assert apart[:BLOCK].max() < 10 * 0.1
+    assert apart[BLOCK:].max() < 10 * 1e-4
+
+
+def test_member_that_is_late_for_the_last_exchanges_is_still_read(new_store: NewStore) -> None:
+    """Three members have agreed for long when the fourth stops: their ranges must not have shrunk to nothing."""
+    rng = np.random.default_rng(1)
+    start = rng.normal(size=DIM)
+    members = [Member(new_store, start, seed) for seed in range(4)]
+    for member in members:
+        member.step(0.3)
+    for count in (3, 4):
+        for _ in range(10):
+            for number in range(count):
+                members[number].exchange_with(members[(number + int(rng.integers(1, count))) % count])
+    mean = total(*members) / 4
+    assert max(norm(member.x - mean) for member in members) < 0.02 * norm(mean)
+
+
+def test_exchange_counts_add_up(new_store: NewStore) -> None:
+    members = swarm(new_store, 4, strayed=0)
+    members[0].x[0] = np.nan
+    members[1].exchange_with(members[0])
+    counts = [member.replica.counts for member in members]
+    for name in ("offers", "answers", "applied"):
+        assert sum(getattr(each, name) for each in counts) == 13
+    assert sum(each.blocks_mixed + each.blocks_failed for each in counts) == 2 * 13 * BLOCKS, "seen by both sides"
+    assert all(each.blocks_failed and each.failed_share for each in counts[:2])
+    for member in members:
+        assert not member.replica.in_flight.any()
+        assert 0 <= member.replica.counts.failed_share < 1
+        assert member.replica.counters()["range_median"] > RANGES[1]

@@ -1,0 +1,19 @@
+"""Finding the highest scores among many."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.mixing import selection
+
+
+@pytest.mark.parametrize("count", [1, 40, 99])
+def test_counting_finds_the_same_scores_as_partitioning(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Equal scores, of which there are many at the end of a run, are taken until there are enough."""
+    scores = np.random.default_rng(1).integers(0, 9, 100).astype(np.float32)
+    partitioned = selection.highest(scores, count)
+    monkeypatch.setattr(selection, "EXACT_MAX", 5)
+    counted = selection.highest(scores, count)
+    assert counted.size == count and (np.diff(counted) > 0).all()
+    assert np.array_equal(np.sort(scores[counted]), np.sort(scores[partitioned]))

@@ -1,0 +1,93 @@
+"""The tests of the exchange again, on a `DeviceStore` of a PyTorch module, and what only such a store has."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.mixing.device_store import DeviceStore  # noqa: E402
+from gossip.mixing.replica import Replica, exchange  # noqa: E402
+from gossip.rule import Rule  # noqa: E402
+from gossip.torch.parameters import user_model  # noqa: E402
+from tests.mixing.members import BETAS, STEPS, Adam, NewStore  # noqa: E402
+from tests.mixing.test_replica import *  # noqa: E402, F403
+from tests.mixing.test_running_variances import CHANNELS, SAMPLES, assert_variances_of_all_samples  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+
+
+@pytest.fixture(autouse=True)
+def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0)
+
+
+def store_of(module: Any, optimizer: Any, seed: int) -> DeviceStore:
+    return DeviceStore(user_model(module, optimizer, rule=Rule()).device, seed)
+
+
+def torch_store(x: np.ndarray, seed: int, adam: Adam | None) -> DeviceStore:
+    """Three tensors that share the memory of x. Two blocks each lie in two of them."""
+
+    def tensors(vector: np.ndarray) -> list[Any]:
+        first, matrix, rest = map(torch.from_numpy, np.split(vector, [100, 900]))
+        return [first, matrix.view(20, 40), rest]
+
+    module = torch.nn.ParameterList(tensors(x))
+    if adam is None:
+        return store_of(module, torch.optim.SGD(module.parameters(), 0.1), seed)
+    optimizer = torch.optim.Adam(module.parameters(), betas=BETAS)
+    for parameter, means, squares in zip(module, tensors(adam.means), tensors(adam.squares), strict=True):
+        optimizer.state[parameter] = {"step": torch.tensor(float(STEPS)), "exp_avg": means, "exp_avg_sq": squares}
+    return store_of(module, optimizer, seed)
+
+
+@pytest.fixture
+def new_store() -> NewStore:
+    return torch_store
+
+
+@pytest.fixture
+def new_device_store() -> NewStore:
+    return torch_store
+
+
+@pytest.fixture
+def new_bounding_store() -> NewStore:
+    return torch_store
+
+
+def test_running_variances_become_those_of_all_samples() -> None:
+    norms = [torch.nn.BatchNorm1d(CHANNELS, momentum=1.0) for _ in SAMPLES]
+    for norm, samples in zip(norms, SAMPLES, strict=True):
+        norm(torch.from_numpy(samples).float())
+    replicas = [Replica(store_of(norm, torch.optim.SGD(norm.parameters(), 0.1), 0)) for norm in norms]
+    assert_variances_of_all_samples(replicas, [norm.running_var.numpy() for norm in norms])
+
+
+@pytest.mark.parametrize("rate", [1e-3, 1e-5])
+def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
+    """At the low rate most steps are below the last digit, and members differ by their rounding."""
+    members = []
+    for seed in range(2):
+        torch.manual_seed(0)
+        module = torch.nn.Linear(255, 64, dtype=torch.bfloat16)
+        optimizer = torch.optim.Adam(module.parameters(), rate)
+        members.append((module, optimizer, Replica(store_of(module, optimizer, seed), seed)))
+    (first, _, i), (second, _, j) = members
+    failed = 0
+    for number in range(20):
+        for module, optimizer, replica in members:
+            for parameter in module.parameters():
+                parameter.grad = torch.randn_like(parameter)
+            optimizer.step()
+            replica.store.model.check()
+        done = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_moments=True).offerer
+        assert done.momentum_mixed == done.blocks - done.failed
+        failed += done.failed
+    apart = (first.weight - second.weight).detach().float().std()
+    assert failed < 0.05 * 20 * 64
+    assert apart < max(rate, first.weight.detach().float().std() * 2**-8)
