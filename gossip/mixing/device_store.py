@@ -69,7 +69,7 @@ class DeviceStore(ParameterStore):
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
         """Estimates the drift in the next slice, and an offer chooses within that."""
         coder.on_surveyed()
-        first = self._next if SLICE_OFFERS * offered < self.blocks else 0
+        first = max(0, min(self._next, self.blocks - SLICE_OFFERS * offered))  # the last slice is as long as others
         end = min(self.blocks, first + SLICE_OFFERS * offered)
         if offered:
             self._next = end % self.blocks

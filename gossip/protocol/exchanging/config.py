@@ -95,6 +95,9 @@ class CongestionConfig:
     # both queues, and has 0.6 s to be answered. Lower leaves the connection idle at times.
     ours_target_s: float = 0.12
     theirs_target_s: float = 0.3
+    # A streamed model sends all its messages at the end of a step, so its queue may be longer by a step, up to this.
+    # Higher fills the connection during longer steps, and delays probes and other programs' traffic.
+    burst_max_s: float = 0.5
     window_first_bytes: int = 32_768  # 0.25 s at 1 mbit/s; more meets a queue of our own making, less starts slowly
     window_min_bytes: int = 8_192  # more overloads the slowest connections; less is mostly headers
     clear_share: float = 0.1  # of the target, below which a queue counts as empty; higher grows sooner, and overshoots

@@ -70,6 +70,7 @@ class CongestionWindows:
     def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
         self._config = config
         self.queues = QueueingDelay(config)
+        self.burst_s = 0.0  # queueing delay that does not count, because we send a step's messages all at its end
         self.ours = CongestionWindow(config.ours_target_s, config)
         self._theirs: dict[bytes, CongestionWindow] = {}
         self._initial = CongestionWindow(config.theirs_target_s, config)  # of a peer without a round trip
@@ -114,10 +115,10 @@ class CongestionWindows:
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
         window = self._theirs.get(peer) or CongestionWindow(config.theirs_target_s, config)
         put_newest(self._theirs, peer, window, PEERS_MAX)
-        theirs_s = self.queues.theirs_s(peer) if is_plausible else 2 * config.theirs_target_s
+        theirs_s = max(0.0, self.queues.theirs_s(peer) - self.burst_s) if is_plausible else 2 * config.theirs_target_s
         window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
         if is_plausible:
-            self.ours.on_trip(self.queues.ours_s(now), size, under_way[0], now, cut_to[0])
+            self.ours.on_trip(max(0.0, self.queues.ours_s(now) - self.burst_s), size, under_way[0], now, cut_to[0])
 
     def forget(self, peer: bytes) -> None:
         """The link to `peer` is gone."""

@@ -76,13 +76,15 @@ class Pacing:
         scale: RateScale | None = None,
     ) -> None:
         self._scale = scale if scale is not None and scale.is_applied else None
-        # An exchange of a streamed model has a high fixed cost, so one at a time gets the whole congestion window.
-        self._is_streamed, self._slots = settings.is_streamed, 1 if settings.is_streamed else OPEN_MAX
+        # An exchange of a streamed model has a high fixed cost, so few share the congestion window. There are two,
+        # since each waits for the end of a step on both sides.
+        self._is_streamed, self._slots = settings.is_streamed, 2 if settings.is_streamed else OPEN_MAX
         thresholds = settings.thresholds
         self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
         if settings.is_streamed:
             self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
         self._busy_queue_s = thresholds.congestion.ours_target_s
+        self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
         self.windows = CongestionWindows(thresholds.congestion)
         self.figures = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
@@ -273,6 +275,7 @@ class Pacing:
             whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
+        self.windows.burst_s = min(self._burst_max_s, done.step_s)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         step_cpu_s = done.step_cpu_s or done.step_s  # in a user's loop, a pause counts as one long step
         self.figures = Measurements(
