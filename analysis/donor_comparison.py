@@ -16,8 +16,9 @@ from script import Argument, ArgumentParser, Option, main_of, report
 from workloads import shard_trainer
 
 import gossip
-from gossip.codec.fragment import Fragment
+from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.data.store import load_dataset
+from gossip.mixing.replica import exchange
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, liars
 
@@ -57,9 +58,9 @@ class Swarm:
             node.progress = self.progress
             node.step()
             if (node.steps + 2 * number) % self.experiment.exchange.every_steps_first == 0:
-                peer = self.draw.choice([other for other in self.nodes if other is not node])
-                offer = node.replica.offer(node.steps, self.experiment.exchange.blocks_first, False)
-                node.replica.apply(node.steps, peer.replica.respond(offer)[0])
+                peer = self.draw.choice([other for other in range(len(self.nodes)) if other != number])
+                keys = b"%d" % number, b"%d" % peer
+                exchange(node.replica, self.nodes[peer].replica, self.experiment.exchange.blocks_first, keys)
 
     def join(self, lie: str = "") -> tuple[dict[str, DonorsCompared], bytes]:
         """Each newcomer's comparison, and the liar's key, which is b"" without a lie."""
@@ -67,19 +68,18 @@ class Swarm:
         liar = self.draw.choice(list(donors)) if lie else b""
         count = self.nodes[0].replica.fragments
         audited = self.draw.sample(range(count), min(AUDITED, count))
-        for newcomer in self.newcomers.values():
-            newcomer.replica.begin_loading()
         for index in range(count):
             for peer in donors if index in audited else [self.draw.choice(list(donors))]:
                 fragment = donors[peer].replica.fragment(index)
                 if peer == liar:
                     falsify(fragment, lie, self.noise)
+                body = encode_fragment(fragment).body
                 for newcomer in self.newcomers.values():
-                    newcomer.replica.load_fragment(index, peer, fragment, index in audited)
+                    newcomer.transfer.keep(peer, index, body, index in audited)
                 self.step()
         compared = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
         for newcomer in self.newcomers.values():
-            newcomer.replica.end_loading(is_whole=False)  # back to the untrained model, for the next join
+            newcomer.transfer.drop()
         return compared, liar
 
 

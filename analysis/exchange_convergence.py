@@ -6,6 +6,7 @@ one process, and exchange blocks without projections or defence. What counts is 
 averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's first quarter.
 """
 
+import itertools
 import random
 from argparse import Namespace
 from collections import defaultdict
@@ -13,12 +14,12 @@ from collections.abc import Callable
 from functools import partial
 
 import numpy as np
-from bare_exchange import Side
 from grid import Row, grid
 from script import ArgumentParser, Option, main_of, report
-from workloads import dataset_of, experiment_of, shard_trainer, standardised
+from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
-from gossip.mixing.mixer import MixStatistics
+from gossip.mixing.replica import Replica
+from gossip.mixing.statistics import MixStatistics
 
 NODES, FINAL_ROUNDS = 4, 12
 
@@ -26,23 +27,24 @@ NODES, FINAL_ROUNDS = 4, 12
 class DelayedExchanges:
     """An offer travels `delay` steps to a random peer, and the answer as many back, unless it is lost."""
 
-    def __init__(self, sides: list[Side], delay: int, lost: float, seed: int) -> None:
-        self._sides, self._delay, self._lost, self._rng = sides, delay, lost, random.Random(seed)
+    def __init__(self, replicas: list[Replica], delay: int, lost: float, seed: int) -> None:
+        self._replicas, self._delay, self._lost, self._rng = replicas, delay, lost, random.Random(seed)
+        self._ids = itertools.count()
         self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
         self.seen: list[MixStatistics] = []
 
-    def offer(self, i: Side, share: float, step: int, skip_in_flight: bool) -> None:
-        j = self._rng.choice([other for other in self._sides if other is not i])
-        request = i.mixer.offer(i.x, share, skip_in_flight, i.momentum)
+    def offer(self, i: Replica, share: float, step: int, skip_in_flight: bool) -> None:
+        j, exchange_id = self._rng.choice([other for other in self._replicas if other is not i]), next(self._ids)
+        offer = i.offer(exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False)
 
         def arrive() -> None:
-            answer, statistics = j.mixer.respond(j.x, request, j.momentum)
+            answer, statistics = j.respond(j.decode_offer(i.encode_offer(offer).body))
             self.seen.append(statistics)
-            apply = partial(i.mixer.apply, i.x, request.offered, answer, i.momentum)
-            give_up = partial(i.mixer.give_up, request.blocks)
-            self._due[step + 2 * self._delay].append(give_up if self._rng.random() < self._lost else apply)
+            apply = partial(i.apply, exchange_id, i.decode_answer(exchange_id, j.encode_answer(answer).body))
+            forget = partial(i.forget, exchange_id)
+            self._due[step + 2 * self._delay].append(forget if self._rng.random() < self._lost else apply)
 
-        if request is not None:
+        if offer is not None:
             self._due[step + self._delay].append(arrive)
 
     def deliver(self, step: int) -> None:
@@ -51,17 +53,17 @@ class DelayedExchanges:
                 act()
 
 
-def distance(sides: list[Side]) -> float:
-    mean = np.mean([side.x for side in sides], 0)
-    return max(float(np.linalg.norm(side.x - mean) / np.linalg.norm(mean)) for side in sides)
+def distance(replicas: list[Replica]) -> float:
+    mean = np.mean([replica.store.x for replica in replicas], 0)
+    return max(float(np.linalg.norm(replica.store.x - mean) / np.linalg.norm(mean)) for replica in replicas)
 
 
 def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
     changes = {"data.partition": "classes(3)", "data.shards": NODES}
     experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate, warmup=0.03))
     trainers = [shard_trainer(experiment, dataset_of("mnist"), node, NODES * seed + node) for node in range(NODES)]
-    sides = [Side.of(trainer, node, momentum == "on") for node, trainer in enumerate(trainers)]
-    exchanges = DelayedExchanges(sides, given.delay, given.lost, seed)
+    replicas = [plain_replica(trainer, node, momentum == "on") for node, trainer in enumerate(trainers)]
+    exchanges = DelayedExchanges(replicas, given.delay, given.lost, seed)
     for step in range(steps):
         exchanges.deliver(step)
         for node, trainer in enumerate(trainers):
@@ -69,16 +71,16 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
             trainer.step()
             if (step + every * node // NODES) % every == 0:
                 # Skipping only above two periods is too late: all blocks every 4 steps, with a delay of 4, gave 15 %.
-                exchanges.offer(sides[node], blocks, step, skip_in_flight=2 * given.delay > every)
+                exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * given.delay > every)
     exchanges.deliver(steps + 2 * given.delay)
-    late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(sides)}
+    late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(replicas)}
     for name in ("failed", "refused", "momentum_mixed"):
         row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
-    for side in sides * FINAL_ROUNDS:
-        exchanges.offer(side, 1.0, 0, skip_in_flight=False)
+    for replica in replicas * FINAL_ROUNDS:
+        exchanges.offer(replica, 1.0, 0, skip_in_flight=False)
         exchanges.deliver(2 * given.delay)
     accuracies = [trainer.evaluate(full=True).accuracy for trainer in trainers]
-    return {"worst": min(accuracies), "mean": np.mean(accuracies), **row, "distance_after": distance(sides)}
+    return {"worst": min(accuracies), "mean": np.mean(accuracies), **row, "distance_after": distance(replicas)}
 
 
 def main() -> None:

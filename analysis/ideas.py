@@ -4,7 +4,11 @@ Eight nodes train as in bytes_to_accuracy.py, in one process and without a netwo
 picks a random other one, and both move half the way towards each other at once. An idea says which parameters move, how
 exactly, and how many bytes that would take. The accuracy is that of the mean of all models at the end.
 
-    as shipped         half of the blocks, those that moved most: 4 bits a parameter, the package's own Mixer and codec
+Only "as shipped" has projections, the defence and the rule's annealing of the learning rate. The baseline for the other
+ideas is "blocks alone", which runs only if --ideas names it.
+
+    as shipped         the package's whole exchange, with half of the blocks
+    blocks alone       half of the blocks, those that moved most: 4 bits a parameter, with the package's codec
     exact              the same blocks without rounding, 4 bytes a parameter each way: the most that codes could gain
     exact, momentum    the same, and momentum too
     coordinates        single parameters, those that moved most, a fifth as many; their places cost 4.7 bits each
@@ -20,14 +24,14 @@ from functools import partial
 
 import lz4.block
 import numpy as np
-from bare_exchange import Side, exchange
 from grid import Row, grid
 from numpy.typing import NDArray
-from script import ArgumentParser, Option, main_of, report, some_of
-from workloads import dataset_of, experiment_of, shard_trainer, standardised
+from script import ArgumentParser, Option, main_of, report
+from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 from gossip.kernels.bit_packing import pack
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.replica import Exchanged, exchange
 from gossip.training.trainer import Trainer, learning_rate_at
 
 NODES, STEPS, SPEED_SPREAD = 8, 400, 4.0
@@ -36,14 +40,26 @@ NODES, STEPS, SPEED_SPREAD = 8, 400, 4.0
 class Node:
     """Views of a trainer's arrays, float32[blocks, BLOCK]. `ref` has each block as it was last mixed."""
 
-    def __init__(self, trainer: Trainer, seed: int) -> None:
-        self.trainer, self.side = trainer, Side.of(trainer, seed)
-        vectors = trainer.x, self.side.mixer.ref, trainer.optimizer.momentum
+    def __init__(self, trainer: Trainer, number: int) -> None:
+        self.trainer, self.key, self.plain = trainer, bytes([number]), plain_replica(trainer, number)
+        vectors = trainer.x, self.plain.store.ref, trainer.optimizer.momentum
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
     def most_moved(self, share: float) -> NDArray[np.int64]:
         """The blocks that moved most since they were last mixed."""
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
+
+
+def as_shipped(i: Node, j: Node, share: float) -> float:
+    return _bytes_of(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
+
+
+def blocks_alone(i: Node, j: Node, share: float) -> float:
+    return _bytes_of(exchange(i.plain, j.plain, share, with_projections=False))
+
+
+def _bytes_of(done: Exchanged | None) -> int:
+    return 0 if done is None else len(done.offer) + len(done.answer)
 
 
 def move(i: Node, j: Node, where: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
@@ -91,7 +107,7 @@ def _answer_bytes(levels: NDArray[np.int8]) -> float:
 
 def free_momentum(i: Node, j: Node, share: float) -> float:
     before = i.x.copy(), j.x.copy()
-    sent = exchange(i.side, j.side, share).bytes
+    sent = blocks_alone(i, j, share)
     for node, x in zip((i, j), before, strict=True):
         peak = node.trainer.learning_rate
         # At least a tenth of the peak: what is divided by the rate was moved at a higher one.
@@ -102,7 +118,8 @@ def free_momentum(i: Node, j: Node, share: float) -> float:
 
 # Each moves a share of both nodes' blocks, and returns the bytes of offer and answer.
 IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
-    "as shipped": lambda i, j, share: exchange(i.side, j.side, share).bytes,
+    "as shipped": as_shipped,
+    "blocks alone": blocks_alone,
     "exact": exact,
     "exact, momentum": partial(exact, with_momentum=True),
     "coordinates": coordinates,
@@ -135,7 +152,7 @@ def play(given: Namespace, split: str, idea: str, rate: float, seed: int) -> Row
 def main() -> None:
     given = ArgumentParser(
         __doc__,
-        ideas=some_of(IDEAS),
+        ideas=Option([name for name in IDEAS if name != "blocks alone"], choices=list(IDEAS)),
         splits=["iid", "dirichlet(0.3)"],
         rates=[0.05],
         seeds=[1, 2, 3],

@@ -1,4 +1,4 @@
-"""Experiments and trainers for scripts that step the package's trainer themselves, without nodes or a network."""
+"""Experiments, trainers and replicas for scripts that step and exchange by themselves, without nodes or a network."""
 
 from collections.abc import Mapping, Sequence
 from functools import cache
@@ -9,7 +9,11 @@ from msgspec.structs import replace
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
+from gossip.kernels.blocks import BLOCK
 from gossip.kernels.denormals import flush_denormals
+from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.config import PolicyConfig, TrustConfig
+from gossip.mixing.replica import Replica
 from gossip.spec import Experiment, from_table
 from gossip.training.building import all_of_the_sample, lone_trainer, model_of
 from gossip.training.trainer import Trainer
@@ -17,6 +21,7 @@ from gossip.training.trainer import Trainer
 MNIST_STD = 0.30811  # measured; the recipe has 1
 RANDOM_SAMPLES = 1_024
 TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # as suggested for tables
+UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
 def experiment_of(
@@ -63,6 +68,23 @@ def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> 
     images = rng.integers(0, 256, (RANDOM_SAMPLES, *experiment.recipe.shape), np.uint8)
     labels = rng.integers(0, 10, RANDOM_SAMPLES, np.uint8)
     return trainer_of(experiment, Dataset(images, labels, images[:1], labels[:1]))
+
+
+def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> Replica:
+    """A second replica of a trainer's model, for measuring the averaging of blocks alone.
+
+    It has no projections and no defence, and its exchanges do not change the trainer's learning rate.
+    """
+    moments = PlainMoments(trainer.optimizer.momentum if with_momentum else None)
+    return Replica(ArrayStore(trainer.x, moments, trainer.store.frozen), seed, UNDEFENDED)
+
+
+def random_replicas(parameters: int) -> tuple[Replica, Replica]:
+    """Undefended replicas of a layer's weights, and of a peer's after some steps. The difference has heavy tails."""
+    rng = np.random.default_rng(1)
+    x = 0.05 * rng.standard_normal(-(-parameters // BLOCK) * BLOCK, np.float32)
+    y = x + (1e-3 * rng.standard_t(6, x.size)).astype(np.float32)
+    return Replica(ArrayStore(x), 1, UNDEFENDED), Replica(ArrayStore(y), 2, UNDEFENDED)
 
 
 def train_alone(trainer: Trainer, samples: int) -> None:

@@ -1,8 +1,8 @@
 """What a busy communication thread costs the training thread, and how soon it gets its own turns.
 
 The trainer steps as in a node. Beside it a second thread never rests. In each turn it encodes and decodes the messages
-of an exchange with the real codec, and sends them through a pair of zmq sockets over loopback. Both threads need the
-GIL, which a training step releases while its kernels run.
+of an exchange of blocks, without projections, and sends them through a pair of zmq sockets over loopback. Both threads
+need the GIL, which a training step releases while its kernels run.
 
 Cost: CPU time of a step with the busy thread, over that without. Periods with and without alternate, and the median of
 the paired ratios counts. Turns: the time from the end of one turn to the end of the next while the trainer steps, its
@@ -19,33 +19,30 @@ from functools import partial
 import _paths  # noqa: F401
 import numpy as np
 import zmq
-from bare_exchange import random_sides
 from grid import Row, grid
 from script import ArgumentParser, main_of, report, some_of
 from usage import repeat
-from workloads import random_trainer
-
-from gossip.codec.answer import decode_answer, encode_answer
-from gossip.codec.offer import decode_offer, encode_offer
+from workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
 SHARE = 0.25  # of the model in an exchange
+EXCHANGE_ID = 1
 
 
 @contextmanager
 def communication(parameters: int) -> Iterator[Callable[[], None]]:
     """A turn of the busy thread: it encodes, sends and decodes an offer and its answer."""
-    i, j = random_sides(parameters)
-    request, blocks = i.mixer.offer(i.x, SHARE, False), i.mixer.n_blocks
-    answer, _ = j.mixer.respond(j.x, request)
+    i, j = random_replicas(parameters)
+    offer = i.offer(EXCHANGE_ID, SHARE, with_projections=False)
+    answer, _ = j.respond(j.decode_offer(i.encode_offer(offer).body))
     with zmq.Context() as context, context.socket(zmq.PAIR) as here, context.socket(zmq.PAIR) as there:
         there.connect(f"tcp://127.0.0.1:{here.bind_to_random_port('tcp://127.0.0.1')}")
 
         def turn() -> None:
-            here.send(encode_offer(request, blocks).body)
-            decode_offer(there.recv(), blocks)
-            here.send(encode_answer(answer).body)
-            decode_answer(there.recv(), request.offered)
+            here.send(i.encode_offer(offer).body)
+            j.decode_offer(there.recv())
+            here.send(j.encode_answer(answer).body)
+            i.decode_answer(EXCHANGE_ID, there.recv())
 
         yield turn
 

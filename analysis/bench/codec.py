@@ -1,9 +1,10 @@
-"""How fast are an exchange's kernels compared with memcpy, and what does a whole exchange cost each side?
+"""How fast are an exchange's kernels compared with memcpy, and what does an exchange of blocks cost each side?
 
 Speeds are GB/s of float32 that a kernel reads, in CPU time of one thread, with the whole model offered. *encode*
 measures drifts, rounds to the lattice and packs the symbols. *decode* unpacks them, reads them and moves the
 parameters. *encode_answer* packs the displacements into bit planes. *apply* unpacks these and moves the parameters.
-memcpy copies 40 MB, in turns with the kernels. Ratios are medians.
+memcpy copies 40 MB, in turns with the kernels. Ratios are medians. The exchange has no projections and no defence:
+exchange_cost.py includes those.
 
 The ratios are lower where memcpy is faster, because the kernels are bound by arithmetic. Half of decode is the lattice
 in float64, eight numbers at a time, which float32 could not do exactly. memcpy within the caches (*copy*) is two to
@@ -13,18 +14,20 @@ three times as fast as that of 40 MB.
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
+from time import thread_time
 
 import _paths  # noqa: F401
 import numpy as np
-from bare_exchange import exchange, random_sides
 from grid import Row, grid
 from script import ArgumentParser, main_of, show
 from timing import seconds_of
+from workloads import random_replicas
 
 from gossip.codec.offer import offer_blocks_max
 from gossip.kernels import bit_packing
 from gossip.kernels import exchange as kernels
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.replica import Replica
 
 SIZES = (100_000, 1_000_000, 10_000_000)
 EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10
@@ -49,8 +52,8 @@ class Offer:
 
 def stages(parameters: int) -> Iterator[dict[str, float]]:
     """CPU seconds of each stage, exchange after exchange. Arrays are allocated once, as in a running node."""
-    i, j = random_sides(parameters)
-    every, most = np.arange(i.mixer.n_blocks, dtype=np.int32), offer_blocks_max(BITS, False)
+    i, j = (replica.store for replica in random_replicas(parameters))
+    every, most = np.arange(i.blocks, dtype=np.int32), offer_blocks_max(BITS, False)
     median = float(RANGE_RMS * (i.x - j.x).std())
     x, x_ref, y, y_ref = np.empty((4, i.x.size), np.float32)
     x_ranges, y_ranges, drift = np.empty((3, every.size), np.float32)
@@ -58,14 +61,15 @@ def stages(parameters: int) -> Iterator[dict[str, float]]:
     offers = [Offer(every[first : first + most], scratch) for first in range(0, every.size, most)]
 
     def encode(offer: Offer) -> None:
-        kernels.measure(x, x_ref, x_ranges, drift, offer.blocks)
-        kernels.encode(x, x_ranges, BITS, offer.blocks, offer.codes, offer.checks, offer.symbols)
+        kernels.measure(x, x_ref, offer.blocks, x_ranges, drift, offer.blocks)
+        kernels.encode(x, offer.blocks, x_ranges, BITS, offer.blocks, offer.codes, offer.checks, offer.symbols)
         bit_packing.pack_nibbles(offer.symbols, offer.packed)
 
     def decode(offer: Offer) -> None:
         bit_packing.unpack_nibbles(offer.packed, offer.symbols)
         asked = offer.blocks, offer.codes, offer.checks, offer.symbols, np.zeros_like(offer.failed)
-        kernels.answer(y, y_ref, y_ranges, median, BITS, *asked, offer.levels, offer.answer_codes, offer.failed)
+        answered = offer.levels, offer.answer_codes, offer.failed
+        kernels.answer(y, y_ref, offer.blocks, y_ranges, median, BITS, *asked, *answered)
 
     def encode_answer(offer: Offer) -> None:
         bit_packing.pack(offer.levels, offer.planes, offer.signs)
@@ -73,7 +77,7 @@ def stages(parameters: int) -> Iterator[dict[str, float]]:
     def apply(offer: Offer) -> None:
         bit_packing.unpack(offer.planes, offer.signs, offer.moved)
         answered = offer.moved, offer.answer_codes, offer.failed
-        kernels.apply(x, x_ref, x_ranges, median, BITS, offer.blocks, offer.codes, *answered)
+        kernels.apply(x, x_ref, offer.blocks, x_ranges, median, BITS, offer.blocks, offer.codes, *answered)
 
     while True:
         seconds = {"copy": seconds_of(partial(np.copyto, x, i.x), 1, 1)}
@@ -98,16 +102,27 @@ def speeds(parameters: int) -> Row:
     return {name: np.median(values) for name, values in found.items()}
 
 
+def seconds_by_side(i: Replica, j: Replica, fraction: float) -> tuple[float, float]:
+    """CPU time of the offerer and of the responder in one exchange."""
+    began = thread_time()
+    offer = i.encode_offer(i.offer(1, fraction, with_projections=False)).body
+    offered = thread_time()
+    answer = j.encode_answer(j.respond(j.decode_offer(offer))[0]).body
+    answering_s = thread_time() - offered
+    i.apply(1, i.decode_answer(1, answer))
+    return thread_time() - began - answering_s, answering_s
+
+
 def whole_exchange(fraction: float) -> Row:
     """CPU ms of each side, from the arrays to the bytes and back, Python included."""
-    (i, j), costs = random_sides(EXCHANGE_PARAMETERS), []
-    drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.x.size), np.float32)
+    (i, j), costs = random_replicas(EXCHANGE_PARAMETERS), []
+    drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.store.x.size), np.float32)
     for number in range(350):
-        i.x[:] += drift[number % 2]
-        j.x[:] -= drift[number % 2]
-        costs.append(exchange(i, j, fraction))
-    asking, answering = 1e3 * np.median([(c.asking_s, c.answering_s) for c in costs[50:]], 0)  # ranges settle at first
-    return {"asking_ms": asking, "answering_ms": answering, "failed_share": i.mixer.counts.failed_share}
+        i.store.x[:] += drift[number % 2]
+        j.store.x[:] -= drift[number % 2]
+        costs.append(seconds_by_side(i, j, fraction))
+    asking, answering = 1e3 * np.median(costs[50:], 0)  # ranges settle at first
+    return {"asking_ms": asking, "answering_ms": answering, "failed_share": i.counts.failed_share}
 
 
 def main() -> None:

@@ -2,39 +2,42 @@
 
 Each network is built twice, with and without frozen layers. Both train in turns on random images; the time is the
 median of the thread's CPU time. Then two nodes of each kind, which differ only in trained parameters, exchange all
-blocks.
+blocks. Like a node's offer of all blocks with their momentum, this one has no projections.
 """
 
 from functools import partial
 
 import _paths  # noqa: F401
 import numpy as np
-from bare_exchange import Cost, Side, exchange
 from grid import Row, grid
 from script import ArgumentParser, main_of, report
 from timing import paired
-from workloads import random_trainer
+from workloads import plain_replica, random_trainer
+
+from gossip.mixing.replica import exchange
 
 FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "batchnorm"]}
 
 
-def whole_exchange(model: str, freeze: list[str]) -> Cost:
-    sides = []
+def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
+    """The blocks that are offered, and the bytes of both messages."""
+    replicas = []
     for seed in (1, 2):
         trainer, rng = random_trainer(model, freeze=freeze), np.random.default_rng(seed)
-        sides.append(side := Side.of(trainer, seed, with_momentum=True))
-        side.momentum[:] = np.random.default_rng(3).standard_normal(side.x.size, np.float32)
+        replicas.append(plain_replica(trainer, seed, with_momentum=True))
+        trainer.optimizer.momentum[:] = np.random.default_rng(3).standard_normal(trainer.x.size, np.float32)
         for row in trainer.model.segments:
-            side.x[row["start"] : row["end"]] += 1e-3 * rng.standard_normal(row["end"] - row["start"], np.float32)
-    return exchange(*sides, 1.0)
+            trainer.x[row["start"] : row["end"]] += 1e-3 * rng.standard_normal(row["end"] - row["start"], np.float32)
+    done = exchange(*replicas, 1.0, with_moments=True, with_projections=False)
+    return done.offerer.blocks, len(done.offer) + len(done.answer)
 
 
 def measure(rounds: int, model: str) -> Row:
     whole, part = random_trainer(model), random_trainer(model, freeze=FROZEN[model])
     row = {"freeze": FROZEN[model], "parameters": whole.model.dim}
     row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(paired(whole.step, part.step, 1, rounds), 0)
-    row["blocks"], row["bytes"], *_ = whole_exchange(model, [])
-    row["blocks_frozen"], row["bytes_frozen"], *_ = whole_exchange(model, FROZEN[model])
+    row["blocks"], row["bytes"] = whole_exchange(model, [])
+    row["blocks_frozen"], row["bytes_frozen"] = whole_exchange(model, FROZEN[model])
     return row
 
 

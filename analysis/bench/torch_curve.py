@@ -5,8 +5,9 @@
         [--beta2 0.999] [--nesterov 0]
 
 Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method ends with its period in
-steps: local-64 averages every 64. gossip-4-0.1 exchanges a tenth of the model with a random peer every 4. The loss is
-the mean of the copies' own, on held-out text; MB are what a worker would send, without headers.
+steps: local-64 averages every 64. gossip-4-0.1 runs the shipped exchange with a random peer every 4, with a tenth of
+the blocks and with projections. The loss is the mean of the copies' own, on held-out text; MB are what a worker would
+send, without headers.
 
 --nesterov tries an idea that gossip does not use: momentum on what a copy's own steps have moved between its exchanges.
 """
@@ -25,9 +26,8 @@ from live_swarm import SHAKESPEARE
 from script import ArgumentParser, Option, main_of, report
 from torch_tasks import Member, Rival, one_text, round_in_process
 
-from gossip.codec.answer import encode_answer
-from gossip.codec.offer import encode_offer
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.trainer import LoopTrainer
+from gossip.mixing.replica import exchange
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 
@@ -39,33 +39,32 @@ class Peer:
     """A member that follows gossip's update rule for so many steps, and exchanges when it is told to."""
 
     def __init__(self, member: Member, number: int, steps: int) -> None:
-        self.loop = ExternalTrainer(user_model(member.model, member.optimizer), number)
+        self.loop, self.key = LoopTrainer(user_model(member.model, member.optimizer), number), bytes([number])
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
-        self._moments_at = 0  # the step at which an offer last carried second moments
-        self._velocity = np.zeros_like(self.loop.replica.x)
+        self._since_moments = 0  # offers since one carried second moments
+        self._velocity = np.zeros_like(self.loop.replica.store.x)
 
     def take_steps(self, momentum: float) -> None:
         """Add the steps since the last exchanges to the replica, with Nesterov's momentum."""
-        before = self.loop.replica.x.copy()
+        x = self.loop.replica.store.x
+        before = x.copy()
         self.loop.sync.sync_now()
         self.loop.poll()
-        self._velocity = momentum * self._velocity + (self.loop.replica.x - before)
-        self.loop.replica.x += momentum * self._velocity
+        self._velocity = momentum * self._velocity + (x - before)
+        x += momentum * self._velocity
         self.loop.sync.sync_now()
 
     def exchange(self, partner: Peer, share: float) -> int:
         """Returns the bytes of both messages."""
         ours = self.loop.replica
-        if with_moments := (self.loop.steps - self._moments_at) * ours.policy.controls.second_moments >= 1.0:
-            self._moments_at = self.loop.steps
-        offer = ours.offer(1, share, skip_in_flight=True, with_momentum=with_moments)
-        answer, _ = partner.loop.replica.respond(offer)
-        ours.apply(1, answer)
+        with_moments = (self._since_moments + 1) * ours.policy.controls.second_moments >= 1.0
+        self._since_moments = 0 if with_moments else self._since_moments + 1
+        done = exchange(ours, partner.loop.replica, share, (self.key, partner.key), with_moments=with_moments)
         for each in (self, partner):
             each.loop.sync.sync_now()
-        return len(encode_offer(offer, ours.mixer.n_blocks).body) + len(encode_answer(answer).body)
+        return 0 if done is None else len(done.offer) + len(done.answer)
 
 
 def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.Random) -> float:

@@ -26,7 +26,7 @@ from torch import nn
 from torch_tasks import LETTERS, Member, Task, join, text_task
 from usage import repeat
 
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop.trainer import LoopTrainer
 from gossip.torch.parameters import user_model
 
 WAYS = ("alone", "idle", "thread", "process")
@@ -61,7 +61,7 @@ def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[No
             swarm = lab.enter_context(join(member.model, member.optimizer, ticket, folder=lab.folder))
             wait_until(lambda: swarm.members > 1, PATIENCE_S, "the peer")
         elif way == "process":
-            sync = ExternalTrainer(user_model(member.model, member.optimizer), 1).sync
+            sync = LoopTrainer(user_model(member.model, member.optimizer), 1).sync
             sync.is_alone = False
             sync.may_step.set()
             lab.call("node", other_process, kind, ticket).wait_for_text("joined ", PATIENCE_S)

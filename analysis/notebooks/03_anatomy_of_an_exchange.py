@@ -11,17 +11,17 @@ import numpy as np
 from matplotlib import pyplot
 
 import gossip
-from gossip.codec.answer import decode_answer, encode_answer
-from gossip.codec.offer import decode_offer, encode_offer
 from gossip.data.store import load_dataset
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.replica import exchange
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with few steps
 ROUNDS = 5 if IS_SMALL else 60
-EXCHANGE = 1  # the exchange's id; only one is open at a time
+EXCHANGE = 1  # the id of the exchange that we take apart
+A, B = b"a", b"b"  # the keys by which the nodes know each other
 
 experiment = gossip.experiment(
     {
@@ -38,13 +38,6 @@ def node(shard: int) -> Trainer:
     return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=shard)
 
 
-def exchange(first: Trainer, second: Trainer) -> None:
-    """Average half of the blocks, over a network that loses nothing."""
-    offer = first.replica.offer(EXCHANGE, 0.5, skip_in_flight=True)
-    answer, _ = second.replica.respond(offer)
-    first.replica.apply(EXCHANGE, answer)
-
-
 def accuracy(x: np.ndarray) -> str:
     return f"{model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy:.1%}"
 
@@ -56,8 +49,8 @@ for number in range(ROUNDS):
         for _ in range(8):
             trainer.step()
     if number < ROUNDS - 1:
-        exchange(a, b)
-        exchange(b, a)
+        exchange(a.replica, b.replica, 0.5, keys=(A, B))  # half of the blocks, and projections
+        exchange(b.replica, a.replica, 0.5, keys=(B, A))
 
 before_a, before_b = a.x.copy(), b.x.copy()
 blocks_total = a.x.size // BLOCK
@@ -70,10 +63,10 @@ print(f"accuracy on all ten digits: {accuracy(a.x)} for the first node, {accurac
 # A model travels in blocks. The first node offers half of them: those that moved most since they were last averaged.
 
 # %%
-drift = np.sqrt(np.mean((a.x - a.replica.mixer.ref).reshape(-1, BLOCK) ** 2, axis=1))
-offer = a.replica.offer(EXCHANGE, 0.5, skip_in_flight=True)
+drift = np.sqrt(np.mean((a.x - a.store.ref).reshape(-1, BLOCK) ** 2, axis=1))
+offer = a.replica.offer(EXCHANGE, 0.5)
 order = np.argsort(-drift)
-is_offered = np.isin(order, offer.blocks)
+is_offered = np.isin(order, offer.part.blocks)
 
 figure, panel = pyplot.subplots(figsize=(9, 2.8))
 places = np.arange(len(order))
@@ -93,20 +86,23 @@ pyplot.show()
 # Not values but their place on a lattice, modulo 16: four bits per parameter. That is ambiguous, as the minute hand
 # of a clock is. The receiver resolves it by its own model, which is near. The distance between two steps of the lattice
 # is chosen per block, by how much nodes were seen to differ there.
+#
+# The offer also carries projections of each layer and of its momentum, on the few directions in which the layer moves
+# fastest. They cover the whole layer, whichever of its blocks are offered.
 
 # %%
-encoded_offer = encode_offer(offer, blocks_total)
-arrived = decode_offer(encoded_offer.body, blocks_total)
+encoded_offer = a.replica.encode_offer(offer)
+arrived = b.replica.decode_offer(encoded_offer.body)
 
 figure, (symbols, levels) = pyplot.subplots(1, 2, figsize=(9, 2.8))
-counts = np.bincount(arrived.symbols, minlength=16)
+counts = np.bincount(arrived.part.symbols, minlength=16)
 symbols.bar(range(16), 100 * counts / counts.sum())
 shares = counts[counts > 0] / counts.sum()
 print(f"a symbol takes 4 bits and has an entropy of {-(shares * np.log2(shares)).sum():.2f} bits")
 symbols.set(title="the offer's symbols", xlabel="place on the lattice, modulo 16", ylabel="% of parameters")
 
-answer, statistics = b.replica.respond(arrived)
-counts = np.bincount(answer.levels.astype(int) + 7, minlength=15)
+answer, statistics = b.replica.respond(arrived, A)
+counts = np.bincount(answer.part.levels.astype(int) + 7, minlength=15)
 levels.bar(range(-7, 8), 100 * counts / counts.sum(), color="C1")
 levels.set(title="the answer's steps", xlabel="half steps both sides move by", ylabel="% of parameters")
 pyplot.show()
@@ -119,31 +115,40 @@ pyplot.show()
 # %% [markdown]
 # ## 3. Both sides move, and their sum stays
 #
-# The second node has moved already, by half the difference, rounded to the lattice. Its answer says by how much, and
-# the first node moves by the same amount in the opposite direction. In a live run, the sum changes
-# only if the first node distrusts the answer, and clips or reverts its update.
+# The second node has moved already: in the offered blocks by half the difference, rounded to the lattice, and in all
+# blocks towards the first node's projections. Its answer says by how much, and the first node moves by the same amount
+# in the opposite direction.
+#
+# So an exchange preserves the sum of both models, unless the answer is lost, or either side's defence drops or reverts
+# its update. The sum also changes when an undecodable block is replaced, running variances are widened, or a newcomer
+# refines a coarse block. None of that happens here.
 
 # %%
-encoded_answer = encode_answer(answer)
-a.replica.apply(EXCHANGE, decode_answer(encoded_answer.body, offer.offered))
+encoded_answer = b.replica.encode_answer(answer)
+a.replica.apply(EXCHANGE, a.replica.decode_answer(EXCHANGE, encoded_answer.body), B)
 
 moved_a, moved_b = a.x - before_a, b.x - before_b
 gap = before_a - before_b
-mixed = np.flatnonzero(moved_b)
-shown = np.random.default_rng(1).choice(mixed, min(3000, mixed.size), replace=False)
+in_offer = np.isin(np.arange(a.x.size) // BLOCK, offer.part.blocks)
+groups = {"offered blocks": in_offer, "other blocks: projections only": ~in_offer}
 
-figure, panel = pyplot.subplots(figsize=(5, 3.6))
-panel.plot(gap[shown], moved_b[shown], ".", color="C1", markersize=2, label="second node")
-panel.plot(gap[shown], moved_a[shown], ".", color="C0", markersize=2, label="first node")
-edge = np.abs(gap[shown]).max()
-panel.plot([-edge, edge], [-edge / 2, edge / 2], color="C7", linewidth=0.8, linestyle=":", label="half the gap")
-panel.set(xlabel="gap before: first minus second", ylabel="displacement")
-panel.legend(markerscale=4)
+figure, panels = pyplot.subplots(1, 2, figsize=(9, 3.6))
+for panel, (title, is_in_group) in zip(panels, groups.items(), strict=True):
+    mixed = np.flatnonzero(is_in_group & (moved_b != 0))
+    shown = np.random.default_rng(1).choice(mixed, min(3000, mixed.size), replace=False)
+    panel.plot(gap[shown], moved_b[shown], ".", color="C1", markersize=2, label="second node")
+    panel.plot(gap[shown], moved_a[shown], ".", color="C0", markersize=2, label="first node")
+    edge = np.abs(gap[shown]).max()
+    panel.plot([-edge, edge], [-edge / 2, edge / 2], color="C7", linewidth=0.8, linestyle=":", label="half the gap")
+    panel.set(title=title, xlabel="gap before: first minus second", ylabel="displacement")
+panels[0].legend(markerscale=4)
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the second node's updates follow the dotted half of the gap, in steps due to rounding. The first
-# node's updates are their mirror image, so the sum is kept. Unchanged parameters are not shown.
+# **What to see:** on the left the second node's updates follow the dotted half of the gap, apart from rounding and the
+# projections' small share. On the right they close much less of the gap, since projections only reach the part that
+# lies along their directions. In both, the first node's updates are the mirror image, so the sum is kept. Each panel
+# has its own scale, and shows a sample of the parameters that moved.
 
 # %%
 error = np.abs((a.x + b.x) - (before_a + before_b)).max()
@@ -157,13 +162,15 @@ print(f"accuracy now: {accuracy(a.x)} for the first node, {accuracy(b.x)} for th
 
 # %%
 parts = [("offer", part) for part in encoded_offer.parts] + [("answer", part) for part in encoded_answer.parts]
-parameters = offer.blocks.size * BLOCK
-print("part                    raw bytes    sent  bits per parameter")
+parameters = offer.part.blocks.size * BLOCK
+print("part                    raw bytes    sent  bits per offered parameter")
 for message, part in parts:
     bits = 8 * part.wire_bytes / parameters
-    print(f"{message + ': ' + part.kind:22} {part.raw_bytes:10,} {part.wire_bytes:7,} {bits:19.2f}")
+    print(f"{message + ': ' + part.kind:22} {part.raw_bytes:10,} {part.wire_bytes:7,} {bits:27.2f}")
 total = len(encoded_offer.body) + len(encoded_answer.body)
-print(f"\n{total:,} bytes both ways, {8 * total / parameters:.2f} bits per parameter; float32 has 2 x 32")
+print(f"\n{total:,} bytes both ways, {8 * total / parameters:.2f} bits per offered parameter; float32 has 2 x 32")
+projections = sum(part.wire_bytes for _, part in parts if part.kind == "projections")
+print(f"projections add {projections:,} bytes, or {projections / (total - projections):.0%}, to those of the blocks")
 
 # %%
 figure, panel = pyplot.subplots(figsize=(9, 2.8))
@@ -177,4 +184,5 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 earns most on
-# the plane that says which parameters move by four half steps or more: hardly any does.
+# the plane that says which parameters move by four half steps or more: hardly any does. The projections add about an
+# eighth to the bytes, most of it in the offer, which carries their directions too.

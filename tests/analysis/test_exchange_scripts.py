@@ -1,12 +1,13 @@
 """The scripts that try other exchanges, partners and donors, on a few small nodes."""
 
 import donor_comparison
+import exchange_convergence
 import ideas
 import numpy as np
 import pytest
 import regions
 from grid import grid
-from workloads import dataset_of, experiment_of, shard_trainer
+from workloads import dataset_of, experiment_of, random_replicas, shard_trainer
 
 from gossip.sim.swarm import SimSwarm
 
@@ -41,6 +42,28 @@ def test_an_idea_moves_two_nodes_towards_each_other(name: str) -> None:
     assert 0 < ideas.IDEAS[name](i, j, 0.5) < 20 * i.x.size
     assert np.abs(i.x + j.x - total).max() < 1e-5
     assert np.linalg.norm(i.x - j.x) < 0.9 * apart
+
+
+@pytest.mark.parametrize(("name", "moves_others"), [("as shipped", True), ("blocks alone", False)])
+def test_only_the_shipped_exchange_sends_projections(name: str, moves_others: bool) -> None:
+    """Projections move parameters outside the offered blocks too."""
+    i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
+    for node in nodes * 8:
+        node.trainer.step()
+    before = i.x.copy()
+    ideas.IDEAS[name](i, j, 0.25)
+    assert ((i.x != before).any(axis=1).mean() > 0.5) == moves_others
+
+
+@pytest.mark.parametrize("lost", [0.0, 1.0])
+def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: float) -> None:
+    i, j = random_replicas(4096)
+    exchanges = exchange_convergence.DelayedExchanges([i, j], delay=2, lost=lost, seed=1)
+    exchanges.offer(i, 0.5, step=0, skip_in_flight=True)
+    exchanges.deliver(3)
+    assert (j.counts.answers, i.in_flight.sum()) == (1, 8)
+    exchanges.deliver(4)
+    assert (i.counts.applied, i.in_flight.sum()) == (0 if lost else 1, 0)
 
 
 @pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])

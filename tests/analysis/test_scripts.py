@@ -116,7 +116,10 @@ def test_milestones_are_the_worst_nodes(run: lab.Run) -> None:
 def test_a_notebook_gets_the_same_moments_as_records(run: lab.Run, tmp_path: Path) -> None:
     """One line to pandas or matplotlib."""
     folder = keep(tmp_path / "run", run.result, run.events)
-    assert gossip.open_run(folder).moments() == [moment._asdict() for moment in run.moments]
+    records = gossip.open_run(folder).moments()
+    for record in records:
+        del record["loss_mean"]  # a script's moments have no loss
+    assert records == [moment._asdict() for moment in run.moments]
 
 
 # -- Traffic -----------------------------------------------------------------------------------------
