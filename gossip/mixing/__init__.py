@@ -1,1 +1,1 @@
-"""What an exchange does to a model: the mixer, the replica, and the policy that decides how far to follow a peer."""
+"""What an exchange does to a model: the replica, its parameter stores, and the defence. Begin with replica.py."""

@@ -8,7 +8,7 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # no tick
         for x, y in loader:
             loss = loss_of(model(x), y)
             loss.backward()
-            optimizer.step()  # peers' displacements arrive here; never waits
+            optimizer.step()  # peers' updates arrive here; never waits for the network
             optimizer.zero_grad()
             swarm.log(loss=loss)
 """
