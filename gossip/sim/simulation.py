@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -177,11 +176,9 @@ class Simulation:
 
         guard: a context around the processing of events, such as `interruptible`.
         """
-        with contextlib.ExitStack() as files:
-            if isinstance(self.workload, UserLoops):
-                self.workload.attach(
-                    self.swarm, Path(files.enter_context(TemporaryDirectory(dir=self.run_folder.path)))
-                )
+        if not isinstance(self.workload, UserLoops):
+            return self._run(guard)
+        with self.workload.attached(self.swarm, self.run_folder.path):
             return self._run(guard)
 
     def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:

@@ -15,9 +15,8 @@ from __future__ import annotations
 import random
 import warnings
 from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import numpy as np
 
@@ -77,16 +76,16 @@ def kind_of(seed: int) -> Kind:
 
 def play(seed: int, kind: Kind | None = None) -> Report:
     """Run the trial of a seed. It also draws the kind of members, unless that is given. Raises TrialFailed."""
-    with TemporaryDirectory() as folder:
-        trial = _Trial(seed, kind or kind_of(seed), Path(folder))
-        try:
+    trial = _Trial(seed, kind or kind_of(seed))
+    try:
+        with trial.loops_attached():
             return trial.play()
-        except InvariantError as error:
-            raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
+    except InvariantError as error:
+        raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
 
 
 class _Trial:
-    def __init__(self, seed: int, kind: Kind, folder: Path) -> None:
+    def __init__(self, seed: int, kind: Kind) -> None:
         self._seed, self._kind = seed, kind
         self._rng = rng = random.Random(f"trial {seed}")
         self._audit = ExchangeAudit()
@@ -109,13 +108,14 @@ class _Trial:
         self._swarm = SimSwarm(
             seed, replace(settings, **self._loops.settings) if self._loops else settings, self._calm_network
         )
-        if self._loops is not None:
-            self._loops.attach(self._swarm, folder)
         self._swarm.on_event = self._on_event
         # (observer, its incarnation, peer) -> the peer's incarnation when the observer declared it dead
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
         self._capped: dict[str, None] = {}
         self._faults: Counter[str] = Counter()
+
+    def loops_attached(self) -> AbstractContextManager[None]:
+        return self._loops.attached(self._swarm) if self._loops else nullcontext()
 
     def play(self) -> Report:
         rng, swarm = self._rng, self._swarm
@@ -294,14 +294,15 @@ class _Trial:
             loops.running[node.name].end()
 
         swarm.on_end = leave
-        with warnings.catch_warnings(record=True, action="always") as warned:
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
             swarm.tell(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
                 swarm.run(END_S, lambda: not swarm.alive()), f"{END_S:.0f} s after the run is stopped all have left"
             )
+        warned = any("final averaging" in str(each.message) for each in caught)
         if all(node.node.life.settling.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
-            require(bool(warned) or all(np.array_equal(first, x) for x in others), "all end with the same model")
+            require(warned or all(np.array_equal(first, x) for x in others), "all end with the same model")
             require(not (warned and are_linked), "members that are all linked complete the final mean")
 
     def _bytes_left(self, node: SimNode) -> float:

@@ -7,10 +7,11 @@ fewer. A streamed model exchanges between steps, as a live one does. A node that
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from gossip.codec.fragment import fragment_count
@@ -77,11 +78,23 @@ class UserLoops(Workload):
         is_adam = model.device.has_second_moments if model.device else model.second_moments is not None
         return {"has_second_moments": is_adam} | ({"momentum": 0.0} if model.momentum is None else {})
 
-    def attach(self, swarm: SimSwarm, folder: Path) -> None:
-        """Before the first node starts. folder: for the members' files, such as their starting weights."""
-        self._swarm, self._folder = swarm, folder
+    @contextmanager
+    def attached(self, swarm: SimSwarm, beside: Path | None = None) -> Iterator[None]:
+        """The nodes of this swarm run within the context. Their files, such as starting weights, last as long.
+
+        beside: the folder in which those are kept; the system's temporary one unless given.
+        """
+        with TemporaryDirectory(dir=beside) as folder:
+            self._swarm, self._folder = swarm, Path(folder)
+            try:
+                yield
+            finally:
+                for workers in self.running.values():
+                    workers.close()
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> LoopWorkers:
+        if crashed := self.running.get(machine.name):
+            crashed.close()
         number = int(machine.name.removeprefix("n"))
         loop = self._unused.pop(number, None) or self._loop_of(number)
         if loop.model.names != self.model.names:
@@ -186,16 +199,22 @@ class LoopWorkers(StagedWorkers):
     def end(self) -> Learnt:
         """The node has ended: leave the `with` block, and evaluate the model."""
         self._generation += 1
-        self._hooks.close()
         trainer, steps = self.trainer, self.trainer.steps
         if is_finite := trainer.replica.store.is_finite():
             for _ in self._finishing or ():  # with its node gone, nothing is waited for
                 pass
             if self._finishing is None:
                 trainer.sync.sync_now(takes_x=True)
-        trainer.close()
+        self.close()
         if not is_finite:
             return Learnt(steps, steps)
         loss, accuracy = self._loop.evaluate()
         share = trainer.replica.counts.failed_share
         return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, share, loss)
+
+    def close(self) -> None:
+        """Remove the hooks, and close the files of downloads."""
+        self._hooks.close()
+        if self._finishing is not None:
+            self._finishing.close()
+        self.trainer.close()
