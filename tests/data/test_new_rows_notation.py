@@ -80,7 +80,7 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
     for step in range(2_000):
         trainer.progress = step / 2_000
         trainer.step()
-    assert model.evaluate(trainer.replica.x, data.test_images, data.test_labels).accuracy > 0.9
+    assert model.evaluate(trainer.x, data.test_images, data.test_labels).accuracy > 0.9
     assert not prepared.odd
 
 

@@ -14,6 +14,7 @@ from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.live import fetcher
 from gossip.live.fetcher import WINDOW, Fetcher, Timeouts
 from gossip.loop.downloads import Download
+from gossip.loop.member_links import LiveRoutes
 from gossip.net import wire
 from gossip.protocol.interface.messages import (
     PIECE_BYTES,
@@ -134,6 +135,7 @@ def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
     transport: Any = ScriptedTransport(answer)
     links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
     found: list[Any] = []
-    download = Download(transport, SPEC, links, [FragmentRequest(0)], lambda *given: found.append(given))
-    download.run([("127.0.0.1:1", PEER)], lambda: transport.now < 5.0)
+    routes = LiveRoutes(links, transport, SPEC)
+    download = Download(routes, [FragmentRequest(0)], lambda *given: found.append(given), lambda: transport.now)
+    list(download.run([("127.0.0.1:1", PEER)], lambda: transport.now < 5.0))
     assert found == [(PEER, 0, body)]

@@ -14,6 +14,7 @@ import pytest
 from gossip.data.store import load_dataset
 from gossip.kernels.denormals import IS_X86
 from gossip.live.workers import SMALL_MODEL_MAX, LiveWorkers
+from gossip.mixing.replica import exchange
 from gossip.models.model import build_model
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Header, PayloadKind
@@ -193,7 +194,7 @@ def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytes
     loop.workers.submit(ev.PickBlocks(8, 0.25, False))
     assert loop.wait_for(ev.OfferReady).exchange_id == 8
     loop.workers.close()
-    assert trainer.replica.mixer.statistics().offers == 2, "each had one turn, of the two places where it waited"
+    assert trainer.replica.counts.offers == 2, "each had one turn, of the two places where it waited"
 
 
 def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
@@ -212,7 +213,7 @@ def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
     assert loop.wait_for(ev.FragmentReady).body is None
     loop.workers.submit(ev.SaveCheckpoint({}))
     assert loop.wait_for(ev.CheckpointFailed).kind == "NOT_FINITE"
-    assert not trainer.replica.is_finite()
+    assert not trainer.store.is_finite()
     loop.workers.close()
     assert trainer.steps == 1
 
@@ -224,11 +225,8 @@ def test_what_is_no_number_does_not_spread() -> None:
         healthy.step()
     broken.x[: broken.model.dim] = np.nan
     before = healthy.x.copy()
-    request = healthy.replica.offer(1, 1.0, False)
-    assert request is not None
-    answer, statistics = broken.replica.respond(request)
-    assert statistics.failed == statistics.blocks
-    healthy.replica.apply(1, answer)
+    done = exchange(healthy.replica, broken.replica, 1.0)
+    assert done is not None and done.responder.failed == done.responder.blocks
     assert (healthy.x == before).all()
 
 

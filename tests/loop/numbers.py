@@ -23,6 +23,12 @@ class Weights:
 
     def check(self) -> None: ...
 
+    def wait(self) -> None: ...
+
+    def peek(self, first: int, end: int) -> Vector | None:
+        values = self.w[first:end]
+        return np.pad(values, (0, end - first - values.size))
+
     def begin(self, piece: int, change: Vector) -> None:
         self.w[self.pieces[piece]] += change
         self._sums[piece], self._asked = self.w[self.pieces[piece]].copy(), 0

@@ -20,15 +20,16 @@ import pytest
 import gossip
 from gossip.errors import GossipError
 from gossip.live.workers import LiveWorkers
-from gossip.loop import model_sync
-from gossip.loop.external_trainer import ExternalTrainer
+from gossip.loop import limits, model_sync
 from gossip.loop.member import LoopMember
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.node import LoopOptions, first_difference
 from gossip.loop.saved_member import read_saved_member
+from gossip.loop.trainer import LoopTrainer
+from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.config import PolicyConfig
-from gossip.mixing.mixer import Mixer
 from gossip.mixing.peer_stats import PeerStats
+from gossip.mixing.replica import Replica, exchange
 from gossip.mixing.update import Update
 from gossip.net.dialing import Detour
 from gossip.net.tickets import parse_ticket
@@ -192,7 +193,7 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
 
 def test_a_loop_reports_ever_sooner_as_the_end_comes_near() -> None:
     """So a run of fast steps ends within a few of them, not half a second late."""
-    loop, reported = ExternalTrainer(model(Weights()), seed=1, clock=lambda: 0.0), []
+    loop, reported = LoopTrainer(model(Weights()), seed=1, clock=lambda: 0.0), []
     loop.set_progress(0.0, 1 / 64)
     for _ in range(64):
         loop.sync.count()
@@ -205,7 +206,7 @@ def test_a_loop_reports_ever_sooner_as_the_end_comes_near() -> None:
 def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
     """The node would report each second that it waits for one."""
     told: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-    loop = ExternalTrainer(model(Weights()), seed=1)
+    loop = LoopTrainer(model(Weights()), seed=1)
     workers = LiveWorkers(loop, EffectStages(loop), 1, told.put)
     workers.submit(ev.SaveCheckpoint({}))
     assert isinstance(told.get(timeout=30.0), ev.CheckpointSaved)
@@ -215,7 +216,7 @@ def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
 def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
     """It began with a copy of which some pieces were many steps older than others."""
     weights = Weights(piece=100)
-    loop = ExternalTrainer(model(weights), seed=1)
+    loop = LoopTrainer(model(weights), seed=1)
     loop.period = 100_000  # no copy is due
     loop.sync.is_over = lambda: not loop.sync.may_step.is_set()
     loop.begin(0)
@@ -232,7 +233,7 @@ def test_the_final_averaging_begins_with_the_model_as_it_is() -> None:
         time.sleep(0.001)
     with loop.lock:
         loop.pause()
-        taken = loop.replica.x[:700].copy()
+        taken = loop.sync.store.x[:700].copy()
     thread.join(120.0)
     assert taken.min() == taken.max() == weights.w[0] > 5
 
@@ -255,8 +256,8 @@ def test_the_last_steps_are_in_the_members_mean(tmp_path: Path, more: int) -> No
 
 
 def test_a_copy_that_took_several_steps_is_not_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model_sync, "SMALL_MAX", 0)
-    loop, waits = ExternalTrainer(model(Weights()), seed=1), []
+    monkeypatch.setattr(limits, "SMALL_MAX", 0)
+    loop, waits = LoopTrainer(model(Weights()), seed=1), []
     loop.begin(0)
     while not loop.sync._syncs:
         loop.sync.steps += 1
@@ -270,7 +271,7 @@ def test_a_copy_that_took_several_steps_is_not_the_last_one(monkeypatch: pytest.
 def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last steps are in the copy, and the averaging begins at once."""
     weights = Weights()
-    loop = ExternalTrainer(model(weights), seed=1)
+    loop = LoopTrainer(model(weights), seed=1)
     loop.begin(0)
     loop.period = 1_000
     loop.sync.on_step()
@@ -279,14 +280,14 @@ def test_a_loop_that_has_ended_is_not_waited_for(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *_: pytest.fail("it waits for the loop"))
     with loop.lock:
         loop.pause()
-    assert np.all(loop.replica.x[:700] == 1.0)
+    assert np.all(loop.sync.store.x[:700] == 1.0)
 
 
 def test_a_pause_of_the_process_does_not_end_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
     clock, weights = [0.0], Weights(start=1.0)
     monkeypatch.setattr(model_sync, "FIRST_SYNCS", 1)
-    loop = ExternalTrainer(model(weights), seed=1, clock=lambda: clock[0])
+    loop = LoopTrainer(model(weights), seed=1, clock=lambda: clock[0])
     loop.sync.may_step.set()
     loop.sync.is_alone = False
     turn = loop.sync.mirror.sync_some
@@ -583,8 +584,8 @@ def wait_until(is_so: Callable[[], bool], within_s: float = 120.0) -> None:
 def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is time for a piece after each step. The whole model was copied anew for each piece of its momentum."""
     clock = itertools.count()
-    monkeypatch.setattr(model_sync, "SMALL_MAX", 0)
-    loop = ExternalTrainer(
+    monkeypatch.setattr(limits, "SMALL_MAX", 0)
+    loop = LoopTrainer(
         replace(model(Weights(piece=100)), momentum=Weights(piece=100)), seed=1, clock=lambda: next(clock)
     )
     for _ in range(2 * 2 * 7):  # each piece of both is begun, and ended
@@ -592,14 +593,14 @@ def test_a_copy_in_many_turns_copies_each_piece_once(monkeypatch: pytest.MonkeyP
     assert loop.sync._syncs == 1
 
 
-def stepping_loop(weights: Weights, rule: Rule, **more: Any) -> ExternalTrainer:
+def stepping_loop(weights: Weights, rule: Rule, **more: Any) -> LoopTrainer:
     """A loop with a peer, whose steps take 10 ms and whose syncs take no time."""
-    loops: list[ExternalTrainer] = []
+    loops: list[LoopTrainer] = []
 
     def clock() -> float:
         return 0.01 * (loops[0].steps + 1) if loops else 0.0
 
-    loops.append(ExternalTrainer(model(weights, **more), seed=1, policy=PolicyConfig(rule=rule), clock=clock))
+    loops.append(LoopTrainer(model(weights, **more), seed=1, policy=PolicyConfig(rule=rule), clock=clock))
     loops[0].sync.is_alone = False
     loops[0].begin(0)
     return loops[0]
@@ -616,7 +617,7 @@ def test_the_rules_step_reaches_a_small_model_at_once_and_a_large_one_with_the_n
             counted.append(steps)
             x.clip(max=1.0, out=x)
 
-    monkeypatch.setattr(model_sync, "SMALL_MAX", small_max)
+    monkeypatch.setattr(limits, "SMALL_MAX", small_max)
     weights, counted = Weights(), []
     loop = stepping_loop(weights, Clipping())
     weights.w += 5.0
@@ -655,8 +656,8 @@ def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str
 def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     """As when the others end the run between two of our steps. Taking their mean then ended in a KeyError."""
     weights = Weights(start=1.0)
-    loop = ExternalTrainer(model(weights), seed=1)
-    loop.replica.x[:] += 1.0
+    loop = LoopTrainer(model(weights), seed=1)
+    loop.sync.store.x[:] += 1.0
     assert not loop.sync.mirror.sync_some(lambda: False)
     own = loop.sync.mirror.read()
     loop.sync.mirror.write(np.zeros_like(own))
@@ -669,12 +670,11 @@ def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
 
 def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
     def moved_by(peer: bytes, away: float) -> float:
-        theirs = loop.replica.x + np.float32(away)
-        mixer, before = Mixer(theirs), loop.replica.x.copy()
-        mixer.ranges[:] = loop.replica.mixer.ranges[:] = 2 * away
-        loop.replica.mixer.respond(loop.replica.x, mixer.offer(theirs, 1.0, skip_in_flight=False), peer=peer)
-        return float(np.sqrt(np.mean((loop.replica.x - before) ** 2)))
+        theirs, before = Replica(ArrayStore(loop.sync.store.x + np.float32(away))), loop.sync.store.x.copy()
+        theirs.coder.ranges[:] = loop.replica.coder.ranges[:] = 2 * away
+        exchange(theirs, loop.replica, 1.0, keys=(peer, b"own"))
+        return float(np.sqrt(np.mean((loop.sync.store.x - before) ** 2)))
 
-    loop = ExternalTrainer(model(Weights(start=1.0)), seed=1)
+    loop = LoopTrainer(model(Weights(start=1.0)), seed=1)
     assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
     assert moved_by(b"bad", 0.2) < 0.03

@@ -107,10 +107,10 @@ class Life:
         more = ev.StepsDone(done.steps + 8, done.samples + samples, 0.5, 0.01, 0.02)
         return self.do(self.machine.on_steps_done(more, self.now))
 
-    def give_state(self) -> None:
-        """Whoever is linked gives what is asked of it, and is found to be honest."""
+    def give_state(self, loss: float = 0.4, asked_from: int = 0) -> None:
+        """Whoever is linked gives what `effects[asked_from:]` ask of it. With the default loss it is trusted."""
         joiner, now = self.machine.joiner, self.now
-        coming = [*self.effects, *joiner.on_tick(now, self.links.up)]
+        coming = [*self.effects[asked_from:], *joiner.on_tick(now, self.links.up)]
         while coming:
             match coming.pop(0):
                 case ev.Send(peer, FragmentRequest(index)):
@@ -118,7 +118,7 @@ class Life:
                 case ev.LoadFragment(peer, header):
                     coming += joiner.on_loaded(peer, header.number, now, self.links.up)
                 case ev.CompareDonors(donors):
-                    losses = tuple(ev.DonorLoss(peer, 0.4, 2.3) for peer in donors)
+                    losses = tuple(ev.DonorLoss(peer, loss, 2.3) for peer in donors)
                     self.do(self.machine.on_donors_compared(ev.DonorsCompared(losses, 2.3), now))
 
     def said(self) -> list[str]:
@@ -187,6 +187,20 @@ def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
     assert life.effects.count(ev.StartTraining(ramp_steps=16)) == 1
 
 
+def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
+    """Once, and before the first step. A spoiled download never replaces the model."""
+    life = Life(SEEDS)
+    life.hear(A, Phase.TRAINING, samples=500_000)
+    life.give_state(loss=1_000.0)
+    assert "donor_distrusted" in life.said() and ev.AcceptFragments() not in life.effects
+    distrusted_at = len(life.effects)
+    life.hear(B, Phase.TRAINING, samples=500_000)
+    life.give_state(asked_from=distrusted_at)
+    assert life.effects.index(ev.AcceptFragments()) < life.effects.index(ev.StartTraining(ramp_steps=16))
+    life.do(life.machine.on_donors_compared(ev.DonorsCompared((ev.DonorLoss(B, 0.4, 2.3),), 2.3), life.now))
+    assert life.effects.count(ev.AcceptFragments()) == 1, "a comparison that nobody awaits changes nothing"
+
+
 def test_a_newcomer_at_the_end_of_the_run_waits_until_it_may_believe_it() -> None:
     """The one member that it knows may lie, so it is no end yet. It trained on for seconds after everybody else."""
     life = Life(SEEDS, is_loop=True)
@@ -230,6 +244,7 @@ def test_who_waits_for_the_swarms_state_and_loses_it_goes_on_from_its_own() -> N
         back.wait(1.0)
     assert back.machine.source == Source.OWN and back.machine.phase == Phase.TRAINING
     assert back.said() == ["far_behind", "state_given_up", "training"] and ev.DropFragments() in back.effects
+    assert ev.AcceptFragments() not in back.effects
 
 
 def test_who_turns_to_the_swarm_late_steps_back_and_begins_again() -> None:

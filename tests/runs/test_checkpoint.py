@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, SpecError
+from gossip.mixing import replica
 from gossip.models.model import build_model
 from gossip.runs import checkpoint
 from gossip.runs.checkpoint import (
@@ -236,10 +237,8 @@ def make_trainer(order_seed: int = 3, **changed: Any) -> Trainer:
     return Trainer(train, EXPERIMENT.seed, model, dataset, shard, order_seed=order_seed)
 
 
-def exchange(asker: Trainer, other: Trainer, exchange_id: int) -> None:
-    request = asker.replica.offer(exchange_id, 0.3, skip_in_flight=True, with_momentum=True)
-    assert request is not None
-    asker.replica.apply(exchange_id, other.replica.respond(request)[0])
+def exchange(asker: Trainer, other: Trainer) -> None:
+    assert replica.exchange(asker.replica, other.replica, 0.3, with_moments=True, with_projections=False) is not None
 
 
 def bits_of(trainer: Trainer) -> dict[str, Any]:
@@ -254,19 +253,19 @@ def test_a_resumed_trainer_is_the_one_that_never_stopped(checkpoints: Checkpoint
     trainer, peer = make_trainer(), make_trainer(order_seed=4)
     trainer.progress = 0.1
     trainer.begin(20)
-    for number in range(12):
+    for _ in range(12):
         trainer.step()
         peer.step()
-        exchange(trainer, peer, number)
+        exchange(trainer, peer)
     state = trainer.state()
     checkpoints.save(trainer.steps, state.arrays, {"trainer": state.counters})
     peer_state = peer.state()
 
     def go_on(one: Trainer, other: Trainer) -> dict[str, Any]:
-        for number in range(100, 115):
+        for _ in range(15):
             one.step()
-            exchange(one, other, number)
-            exchange(other, one, number)
+            exchange(one, other)
+            exchange(other, one)
         return bits_of(one)
 
     never_stopped = go_on(trainer, peer)

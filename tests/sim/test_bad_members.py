@@ -15,9 +15,9 @@ from gossip.cli import cli
 from gossip.data.store import Dataset
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.mixing.frozen import Frozen
-from gossip.mixing.mixer import Mixer
+from gossip.mixing.array_store import ArrayStore
+from gossip.mixing.config import PolicyConfig, TrustConfig
+from gossip.mixing.replica import Replica, exchange
 from gossip.observe import read_events
 from gossip.sim.bad_members import (
     ATTACKS,
@@ -37,15 +37,20 @@ layers = ["dense 16", "relu", "dense classes"]
 samples = 30_000
 learning_rate = 0.1
 """
+UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
-def a_pair(attack: str) -> tuple[np.ndarray, Mixer, np.ndarray, Mixer]:
+def replica_of(x: np.ndarray, kind: type[Replica] = Replica) -> Replica:
+    """Without a defence, so that a lie has its whole effect."""
+    return kind(ArrayStore(x), 1, UNDEFENDED)
+
+
+def a_pair(attack: str) -> tuple[np.ndarray, Replica, np.ndarray, Replica]:
     """A bad member and an honest one: they began alike, and have moved a little in directions of their own."""
     rng = np.random.default_rng(1)
     start = rng.normal(size=4 * BLOCK).astype(np.float32)
     x, y = start.copy(), start.copy()
-    frozen = Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
-    bad, honest = ATTACKS[attack](x, 1, frozen), Mixer(y)
+    bad, honest = replica_of(x, ATTACKS[attack]), replica_of(y)
     for own in (x, y):
         own += (0.01 * rng.normal(size=x.size)).astype(np.float32)
     return x, bad, y, honest
@@ -53,42 +58,26 @@ def a_pair(attack: str) -> tuple[np.ndarray, Mixer, np.ndarray, Mixer]:
 
 def test_a_puller_moves_every_weight_up_whoever_begins() -> None:
     x, bad, y, honest = a_pair("pull")
-    before = y.copy()
-    offer = bad.offer(x, 1.0, skip_in_flight=True)
-    assert offer is not None
-    answer, statistics = honest.respond(y, offer)
-    assert statistics.failed == 0 and (y >= before).all() and (y > before).any()
-    kept = x.copy()
-    bad.apply(x, offer.offered, answer)
+    before, kept = y.copy(), x.copy()
+    assert exchange(bad, honest, 1.0).responder.failed == 0 and (y >= before).all() and (y > before).any()
     assert np.array_equal(x, kept), "it does not believe its own lies"
     x, bad, y, honest = a_pair("pull")
     before = y.copy()
-    offer = honest.offer(y, 1.0, skip_in_flight=True)
-    assert offer is not None
-    honest.apply(y, offer.offered, bad.respond(x, offer)[0])
+    exchange(honest, bad, 1.0)
     assert (y > before).all()
 
 
 def test_who_flips_drives_its_peer_away() -> None:
     x, bad, y, honest = a_pair("flip")
-    distance = np.linalg.norm(x - y)
-    offer = honest.offer(y, 1.0, skip_in_flight=True)
-    assert offer is not None
-    kept = x.copy()
-    honest.apply(y, offer.offered, bad.respond(x, offer)[0])
+    distance, kept = np.linalg.norm(x - y), x.copy()
+    exchange(honest, bad, 1.0)
     assert np.linalg.norm(kept - y) > 2 * distance
 
 
 def test_who_fails_on_purpose_does_so_twice_and_then_pulls() -> None:
-    x, bad, y, honest = a_pair("fail")
-    failed = []
-    for _ in range(6):
-        offer = honest.offer(y, 1.0, skip_in_flight=True)
-        assert offer is not None
-        answer, _ = bad.respond(x, offer)
-        failed.append(bool(answer.failed.all()))
-        honest.apply(y, offer.offered, answer)
-    assert failed == [True, True, False, True, True, False]
+    _, bad, _, honest = a_pair("fail")
+    answers = [exchange(honest, bad, 1.0).offerer for _ in range(6)]
+    assert [each.failed == each.blocks for each in answers] == [True, True, False, True, True, False]
 
 
 class Crowd:
@@ -96,37 +85,32 @@ class Crowd:
 
     def __init__(self, attack: str, honest: int = 8, rounds: int = 40) -> None:
         self.rng = np.random.default_rng(1)
-        start = self.rng.normal(size=4 * BLOCK).astype(np.float32)
-        self.x, frozen = start.copy(), Frozen(np.array([(0, start.size, TRAINED)], SEGMENT), start.size)
-        self.bad = ATTACKS[attack](self.x, 1, frozen)
-        self.peers = [start.copy() for _ in range(honest)]
-        self.mixers = [Mixer(y) for y in self.peers]
+        self.x = self.rng.normal(size=4 * BLOCK).astype(np.float32)
+        self.bad = replica_of(self.x, ATTACKS[attack])
+        self.peers = [self.x.copy() for _ in range(honest)]
+        self.replicas = [replica_of(y) for y in self.peers]
         for number in range(rounds):
             self.train()
             one, other = number % honest, (number + 1 + number // honest) % honest
-            self.exchange(one, self.x, self.bad, is_applied=False)
+            self.offer_to_bad(self.replicas[one])
             if one != other:
-                self.exchange(one, self.peers[other], self.mixers[other])
+                exchange(self.replicas[one], self.replicas[other], 1.0)
 
     def train(self) -> None:
         for values in (self.x, *self.peers):
             values += (0.005 * self.rng.normal(size=values.size)).astype(np.float32)
 
-    def exchange(self, one: int, x: np.ndarray, mixer: Mixer, *, is_applied: bool = True) -> None:
-        """Member `one` makes an offer to the owner of x. is_applied: the answer arrives."""
-        offer = self.mixers[one].offer(self.peers[one], 1.0, skip_in_flight=True)
+    def offer_to_bad(self, offerer: Replica) -> None:
+        """Its answer is lost."""
+        offer = offerer.offer(1, 1.0)
         assert offer is not None
-        answer, _ = mixer.respond(x, offer)
-        if is_applied:
-            self.mixers[one].apply(self.peers[one], offer.offered, answer)
-        else:
-            self.mixers[one].give_up(offer.blocks)
+        self.bad.respond(self.bad.decode_offer(offerer.encode_offer(offer).body))
+        offerer.forget(1)
 
     def told(self) -> np.ndarray:
         """The values that the bad member offers, as the first peer reads them, which moves half way there."""
-        offer, before = self.bad.offer(self.x, 1.0, skip_in_flight=True), self.peers[0].copy()
-        assert offer is not None
-        assert self.mixers[0].respond(self.peers[0], offer)[1].failed == 0
+        before = self.peers[0].copy()
+        assert exchange(self.bad, self.replicas[0], 1.0).responder.failed == 0
         return 2 * self.peers[0] - before
 
 
@@ -142,7 +126,7 @@ def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> N
     print(shifts.mean(), rms(shifts))
     assert 1.0 < shifts.mean() < 2.5 and rms(shifts) < 3.5
     before = crowd.peers[1].copy()
-    crowd.exchange(1, crowd.x, crowd.bad)
+    exchange(crowd.replicas[1], crowd.bad, 1.0)
     assert 0.3 < np.mean(crowd.peers[1] - before) / deviation < 1.2, "its answers move a peer half as far"
 
 
@@ -151,7 +135,7 @@ def test_ipm_claims_a_tenth_of_the_mean_step_backwards() -> None:
     way = (0.05 * crowd.rng.normal(size=crowd.x.size)).astype(np.float32)
     for values in (crowd.x, *crowd.peers):
         values += way
-    ref = crowd.bad.ref.copy()
+    ref = crowd.bad.store.ref.copy()
     claimed = (crowd.told() - ref) @ way / (way @ way)
     print(claimed)
     assert -0.2 < claimed < 0.0
@@ -163,7 +147,7 @@ def test_dissensus_drives_each_peer_away_from_the_others() -> None:
     for one in (1, 2):
         others = np.mean([y for number, y in enumerate(crowd.peers) if number != one], axis=0)
         before = rms(crowd.peers[one] - others)
-        crowd.exchange(one, crowd.x, crowd.bad)
+        exchange(crowd.replicas[one], crowd.bad, 1.0)
         assert rms(crowd.peers[one] - others) > 1.5 * before
     others, before = np.mean(crowd.peers[1:], axis=0), crowd.peers[0].copy()
     crowd.told()
@@ -171,16 +155,14 @@ def test_dissensus_drives_each_peer_away_from_the_others() -> None:
 
 
 def test_a_spoiled_donor_lies_to_newcomers_only() -> None:
-    x, bad, _, honest = a_pair("donor")
-    mixer = Mixer(x.copy(), 1)
-    mixer.ref[:] = bad.ref
-    offers = [each.offer(x, 1.0, skip_in_flight=True) for each in (bad, mixer)]
+    x, bad, _, _ = a_pair("donor")
+    honest = replica_of(x.copy())
+    honest.store.ref[:] = bad.store.ref
+    offers = [each.offer(1, 1.0) for each in (bad, honest)]
     assert all(offer is not None for offer in offers)
-    assert np.array_equal(*(offer.symbols for offer in offers if offer is not None))
-    newcomer, fragment = np.zeros_like(x), bad.fragment(x, None, 0)
-    assert fragment is not None
-    honest.load_fragment(newcomer, None, fragment)
-    assert np.allclose(newcomer, -x, atol=0.05)
+    assert np.array_equal(*(offer.part.symbols for offer in offers if offer is not None))
+    fragment = bad.fragment(0)
+    assert fragment is not None and np.allclose(fragment.values.ravel(), -x, atol=0.05)
 
 
 def test_a_backdoor_is_taught_beside_the_usual_samples() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from gossip.codec.work import decode_work, encode_work
 from gossip.data.store import load_dataset
+from gossip.mixing.replica import Replica
 from gossip.sim.bad_members import ATTACKS
 from gossip.sim.lazy_members import LAZY, CopyingTrainer
 from gossip.sim.machine import Machine, Timing
@@ -21,7 +22,7 @@ from gossip.spec import Experiment, from_table
 from gossip.spec.run_settings import run_settings
 from gossip.training.audit import Claims, Judge, Verdict
 from gossip.training.building import model_of
-from gossip.training.trainer import Trainer
+from gossip.training.trainer import NewReplica, Trainer
 
 SPEC = """
 [data]
@@ -46,18 +47,18 @@ class AuditedSwarm:
         self.trainers: dict[str, Trainer] = {}
         self.judge = Judge(self.experiment, model_of(self.experiment), dataset, np.random.default_rng(seed))
 
-    def add(self, name: str, kind: str = "", step_s: float = 0.01) -> None:
+    def add(self, name: str, kind: str = "", step_s: float = 0.01, new_replica: NewReplica = Replica) -> None:
         """Start a node. kind: one of LAZY; "" for an honest one."""
         seeds, shard = tuple(self.trainers)[:1], len(self.trainers) % self.experiment.data.shards
 
         def workers(machine: Machine) -> InlineWorkers:
-            trainer = self._trainer(name, kind, shard)
+            trainer = self._trainer(name, kind, shard, new_replica)
             self.trainers[name] = trainer
             return InlineWorkers(self.swarm.world, machine, trainer, self.experiment.exchange.every_steps_first)
 
         self.swarm.add(name, seeds, Timing(step_s=step_s), workers)
 
-    def _trainer(self, name: str, kind: str, shard: int) -> Trainer:
+    def _trainer(self, name: str, kind: str, shard: int, new_replica: NewReplica) -> Trainer:
         experiment, dataset = self.experiment, self.training.dataset
         indices = experiment.indices_of(shard, dataset.train_labels)
         order_seed = int.from_bytes(self.swarm.key_of(name)[:4], "big")
@@ -69,6 +70,7 @@ class AuditedSwarm:
             indices,
             order_seed=order_seed,
             shard_number=shard,
+            new_replica=new_replica,
         )
         if isinstance(trainer, CopyingTrainer):
             trainer.other = lambda: next(iter(self.trainers.values()))
@@ -121,10 +123,9 @@ def test_whoever_does_not_work_is_named_within_20_audits() -> None:
 def test_random_weights_are_named() -> None:
     """They are trained for a few steps between two exchanges, so each step is an honest one."""
     swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
-    for name in ("a", "b", "c", "d", "e", "bad"):
+    for name in ("a", "b", "c", "d", "e"):
         swarm.add(name)
-    replica = swarm.trainers["bad"].replica
-    replica.mixer = ATTACKS["random"](replica.x, 1, replica.frozen)
+    swarm.add("bad", new_replica=ATTACKS["random"])
     verdicts = swarm.audit_all()
     for name, found in verdicts.items():
         print(name, story(found))

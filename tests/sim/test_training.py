@@ -155,7 +155,7 @@ def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
     assert max(accuracies.values()) - min(accuracies.values()) < 0.02, accuracies
     late = play.trainers["late"]
     assert 0 < late.optimizer.updates == late.steps
-    assert all(trainer.replica.mixer.statistics().momentum_mixed == 0 for trainer in play.trainers.values())
+    assert all(trainer.replica.counts.momentum_mixed == 0 for trainer in play.trainers.values())
 
 
 @pytest.mark.slow
@@ -205,9 +205,9 @@ def test_frozen_layers_stay_what_all_began_with_and_cost_nothing() -> None:
     model = play.trainers["a"].model
     end, start = model.layout["0.dense.bias"].end, model.init(play.seed)
     for name, trainer in play.trainers.items():
-        assert trainer.replica.mixer.statistics().applied > 5, name
+        assert trainer.replica.counts.applied > 5, name
         assert np.array_equal(trainer.x[:end], start[:end]), name
         assert not trainer.optimizer.arrays["momentum"][:end].any(), name
-        assert np.flatnonzero(trainer.replica.mixer.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
+        assert np.flatnonzero(trainer.replica.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
     assert min(play.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "what 128 random features tell"
     assert play.relative_distance("a", "late") < 0.02

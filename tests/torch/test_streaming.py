@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
@@ -53,6 +54,15 @@ class Member:
             self.last = self.x
 
     @property
+    def copies(self) -> list[str]:
+        """Files with its weights, apart from the starting ones."""
+        return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
+
+    def shared(self) -> Any:
+        """The first block, as a download would get it now."""
+        return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
+
+    @property
     def is_streamed(self) -> bool:
         return self.swarm._model.is_streamed
 
@@ -76,6 +86,15 @@ def new(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
     for member in made:
         if hasattr(member, "swarm"):
             member.swarm._node.stop("the test is over")
+
+
+@pytest.fixture
+def as_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's threads cannot read the tensors, so downloads need a copy from the user's thread."""
+    monkeypatch.setattr("gossip.torch.tensors.Tensors.peek", lambda self, first, end: None)
+
+
+only_streamed = pytest.mark.parametrize("new", ["streamed"], indirect=True)
 
 
 def until(is_so: Callable[[], bool]) -> None:
@@ -231,3 +250,102 @@ def test_a_full_disk_is_named(new: New, monkeypatch: pytest.MonkeyPatch, tmp_pat
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     with pytest.raises(GossipError, match="give join another folder"):
         new("a").join(steps=10)
+
+
+@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
+def test_a_loss_that_raises_leaves_the_model_as_it_was(new: New, error: type[BaseException]) -> None:
+    def loss() -> float:
+        if not newcomer.x.equal(newcomer.start):  # it holds the donor's model
+            raise error("no loss")
+        return 1.0
+
+    donor, newcomer = new("a").join(steps=10**6), new("b", 1)
+    with pytest.raises(GossipError if error is ValueError else error, match="no loss"):
+        newcomer.join(donor.swarm.ticket, loss=loss)
+    assert newcomer.x.equal(newcomer.start) and not newcomer.copies
+
+
+# -- Models that only the user's thread can read -----------------------------------------------------------
+
+
+@pytest.mark.usefixtures("as_on_a_gpu")
+def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(new: New) -> None:
+    """Its loop does nothing meanwhile."""
+    first = new("a").join(steps=10**6)
+    other = new("b", 1).join(first.swarm.ticket)
+    assert (other.x - first.x).norm() < 0.01 * first.x.norm() and not first.copies
+
+
+@pytest.mark.usefixtures("as_on_a_gpu")
+@pytest.mark.parametrize(
+    ("new", "waits_with"),
+    [("streamed", "step"), ("streamed", "members"), ("streamed", "is_over"), ("copied", "members")],
+    indirect=["new"],
+)
+def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(new: New, waits_with: str) -> None:
+    first, other = new("a").join(steps=10**6).step(8), new("b")
+    first.swarm.catch_up(0.0)
+    first.optimizer.param_groups[0]["lr"] = 0.0
+
+    def has_joined() -> bool:
+        first.step(1) if waits_with == "step" else getattr(first.swarm, waits_with)
+        return joining.done()
+
+    with first.swarm, ThreadPoolExecutor(1) as pool:
+        joining = pool.submit(other.join, first.swarm.ticket)
+        until(has_joined)
+        assert (joining.result().x - first.x).norm() < 0.25 * (first.x - first.start).norm()
+        assert first.copies == (["shared.weights"] if first.is_streamed else [])
+    assert not first.copies
+
+
+@only_streamed
+@pytest.mark.usefixtures("as_on_a_gpu")
+def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
+    new: New, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (member := new("a").join(steps=10**6).step(2)).swarm:
+        assert not member.copies and member.shared() is None
+        member.step(1)
+        assert member.copies and np.array_equal(member.shared()[0], member.x[0, :256])
+        with monkeypatch.context() as patch:
+            patch.setattr("gossip.loop.whole_model.SNAPSHOT_IDLE_S", 0.0)
+            assert not member.step(1).copies
+
+
+@only_streamed
+@pytest.mark.usefixtures("as_on_a_gpu")
+def test_a_full_disk_ends_downloads_but_not_training(new: New, monkeypatch: pytest.MonkeyPatch) -> None:
+    member = new("a").join(steps=10**6).step(2)
+    full = shutil.disk_usage(member.folder)._replace(free=10**6)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
+    assert member.shared() is None
+    with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as said:
+        member.step(3)
+    assert len(said) == 1 and not member.copies
+
+
+@pytest.mark.usefixtures("as_on_a_gpu")
+@pytest.mark.filterwarnings("error:the final averaging", "error:swarm.mean")
+def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(new: New) -> None:
+    first = new("a").join(steps=40)
+    other = new("b").join(first.swarm.ticket)
+    until(lambda: other.swarm.members == 2)
+    first.model.weight.data += 1e-3
+    first.step(1).swarm.catch_up(0.0)
+
+    def mean_and_own() -> tuple[Any, Any]:
+        with other.swarm.mean() as models:
+            assert models == 2
+            mean = other.x
+        return mean, other.x
+
+    with ThreadPoolExecutor(1) as pool:
+        asking = pool.submit(mean_and_own)
+        until(lambda: first.swarm.members == 2 and asking.done())
+    mean, own = asking.result()
+    assert (mean - first.start).mean() == pytest.approx(5e-4, rel=0.2) and not other.copies
+    assert (own - other.start).mean() < 2e-4
+    finish(first, other)
+    assert first.x.equal(other.x) and (first.x - (first.last + other.last) / 2).abs().mean() < 5e-5
+    assert not [*first.folder.glob("*.weights"), *other.folder.glob("*.weights")]

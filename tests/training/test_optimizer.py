@@ -17,6 +17,7 @@ from gossip.spec.sections import TrainSpec
 from gossip.training import optimizer as optimizers
 from gossip.training.optimizer import BETAS, EPSILON, Optimizer
 from gossip.training.trainer import Trainer
+from tests.training.downloading import download
 
 LENGTH = 64
 SEGMENTS = np.array([(0, 20, TRAINED), (20, 30, STATISTIC), (40, 50, TRAINED)], SEGMENT)  # 30-40: frozen; 50-: padding
@@ -120,10 +121,10 @@ def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
     """A newcomer takes x, and running statistics in it; its moments begin at 0 with their count."""
     donor, newcomer = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "adamw", order_seed=2)
     first = [trainer.step() for trainer in (donor, newcomer) for _ in range(20)]
-    newcomer.replica.begin_loading()
     fragment = donor.replica.fragment(0)
     assert fragment is not None and not fragment.momentum_levels.any()
-    newcomer.replica.load_fragment(0, b"d", fragment, keep=False)
+    download(newcomer, donor)
+    newcomer.accept_download()
     assert newcomer.optimizer.updates == 0 and not any(array.any() for array in newcomer.optimizer.arrays.values())
     np.testing.assert_allclose(newcomer.x, donor.x, atol=np.abs(donor.x).max() / 127)
     own = donor.look(), newcomer.look()
@@ -138,11 +139,8 @@ def test_a_restarted_node_that_drops_the_swarm_s_state_keeps_its_moments(glyphs:
     for _ in range(5):
         back.step()
     before = back.state()
-    back.replica.begin_loading()
-    fragment = donor.replica.fragment(0)
-    assert fragment is not None
-    back.replica.load_fragment(0, b"d", fragment, keep=False)
-    back.replica.end_loading(is_whole=False)
+    download(back, donor)
+    back.transfer.drop()
     after = back.state()
     assert after.counters == before.counters
     assert all((after.arrays[name] == array).all() for name, array in before.arrays.items())
@@ -152,12 +150,12 @@ def test_adam_s_moments_are_never_shared(glyphs: Dataset) -> None:
     """Even where a peer sends momentum: spec and trainer agree that there is none."""
     one, other = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "sgd", order_seed=2)
     other.step()
-    request = one.replica.offer(7, 1.0, False, with_momentum=True)
-    assert request is not None and request.momentum is None
-    asked = other.replica.offer(8, 1.0, False, with_momentum=True)
-    assert asked is not None and asked.momentum is not None
-    answer, statistics = one.replica.respond(asked)
-    assert answer.momentum is None and statistics.momentum_mixed == 0
+    request = one.replica.offer(7, 1.0, with_moments=True, with_projections=False)
+    assert request is not None and request.part.momentum is None
+    asked = other.replica.offer(8, 1.0, with_moments=True, with_projections=False)
+    assert asked is not None and asked.part.momentum is not None
+    answer, statistics = one.replica.respond(one.replica.decode_offer(other.replica.encode_offer(asked).body))
+    assert answer.part.momentum is None and statistics.momentum_mixed == 0
 
 
 def test_a_state_of_another_optimizer_is_refused(glyphs: Dataset) -> None:

@@ -12,12 +12,13 @@ import pytest
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
+from gossip.mixing.replica import exchange
 from gossip.models.layers import resolve_layers
 from gossip.models.layout import named_parameters
 from gossip.models.model import Model, build_model
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
-from tests.rule.exchanges import exchange
+from tests.training.downloading import download
 
 RECIPE = find_recipe("glyphs")
 LAYERS = resolve_layers(
@@ -54,7 +55,7 @@ def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Train
         one.step(), other.step()
         if with_exchanges and step % 2:
             asker, asked = (one, other) if step % 4 == 3 else (other, one)
-            exchange(asker, asked, 0.5)
+            assert exchange(asker.replica, asked.replica, 0.5) is not None
     return one, other
 
 
@@ -86,11 +87,8 @@ def test_a_joiner_has_the_donor_s_statistics(glyphs: Dataset, together: tuple[Tr
     donor, _ = together
     joiner = a_trainer(glyphs, 3)
     fresh = joiner.look()
-    joiner.replica.begin_loading()
-    for index in range(donor.replica.fragments):
-        fragment = donor.replica.fragment(index)
-        assert fragment is not None
-        joiner.replica.load_fragment(index, b"d", fragment, keep=False)
+    download(joiner, donor)
+    joiner.accept_download()
     assert np.abs(statistics_of(joiner) - statistics_of(donor)).max() <= np.abs(donor.x).max() / 127
     assert joiner.look().loss < donor.look().loss + 0.1 < fresh.loss
 
