@@ -22,6 +22,7 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
 # Until a member that has refused is asked again; it doubles up to the maximum. At a fixed pace, the refusals alone
 # could use up a small upload cap, and the member would never send a fragment.
 BUSY_S, BUSY_MAX_S = 0.1, 2.0
+RELINK_S = 3.0  # for the node to get its link back, with a member that cannot be dialed
 SILENT_S = 20.0  # until requests are repeated: a full queue drops messages
 QUEUE_S = 0.25  # a reply that takes longer ends the growth of the window: probes wait in the same queue
 NOTICE_EVERY_S = 10.0
@@ -72,6 +73,7 @@ class _Source:
     window: int = 1
     ask_at: float = 0.0  # infinite while it is dialed
     busy_s: float = BUSY_S
+    lost_at: float = math.inf  # since when it has had neither a link nor an address to dial
 
     def ask_again(self) -> None:
         self.missing.extendleft(self.asked)
@@ -123,12 +125,15 @@ class Download:
             self._routes.dial(event.peer, source.addresses)
             source.addresses, source.ask_at = "", math.inf
         elif isinstance(event, LinkRefused) or source.ask_at < math.inf:  # else news of the link that was lost before
-            del self._sources[event.peer]
+            source.ask_again()
+            source.ask_at, source.lost_at = self._clock() + BUSY_S, min(source.lost_at, self._clock())
+            if self._clock() > source.lost_at + RELINK_S:
+                del self._sources[event.peer]
 
     def _on_reply(self, reply: Reply, source: _Source) -> None:
         if (asked_at := source.asked.pop(reply.number, None)) is None:
             return
-        now = self._clock()
+        now, source.lost_at = self._clock(), math.inf
         is_quick = reply.refusal is None and now < asked_at + QUEUE_S
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
         if reply.refusal is not None:

@@ -54,6 +54,12 @@ def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 273], ids=["upload cap", "broken link"])
+def test_the_final_mean_is_completed_despite_a_fault(seed: int) -> None:
+    play(seed, Kind.STREAMED)
+
+
+@pytest.mark.slow
 def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.NEAR", 0.15)  # nearer than members get without any exchange
     assert not play(0, Kind.BUILT_IN).kept_apart
