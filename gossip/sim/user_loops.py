@@ -165,11 +165,9 @@ class LoopWorkers(StagedWorkers):
         self._loop.step(self._peers.progress_with(before))
         self._idle_calls = 0 if trainer.steps > before else self._idle_calls + 1
         if self._idle_calls > IDLE_CALLS_MAX:
-            raise SpecError(
-                f"step was called {IDLE_CALLS_MAX} times, and has not called optimizer.step(); expected that"
-            )
+            raise SpecError(f"step was called {IDLE_CALLS_MAX} times in a row, and has not called optimizer.step()")
         if not trainer.sync.is_finite:
-            self._deliver(ev.TrainingFailed(trainer.steps, trainer.loss))
+            self._deliver(ev.TrainingFailed(trainer.steps, math.nan))
             return
         if (report := trainer.poll()) is not None:
             if trainer.model.is_streamed:  # after the answers of the exchanges that this step has done

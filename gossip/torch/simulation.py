@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -57,7 +58,7 @@ def simulate(
     random numbers from PyTorch or seeds its own.
 
     Args:
-        make_member: Takes a member's number, from 0, and returns `(model, optimizer, step, evaluate)`.
+        make_member: Takes a member's number, from 0, and returns a new `(model, optimizer, step, evaluate)`.
             `step(progress)` trains on one batch, `optimizer.step()` included; progress is the swarm's, from 0 to 1.
             `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`, `"accuracy"` (0 to 1) or both.
             It runs in evaluation mode and without gradients, and takes no virtual time.
@@ -79,11 +80,12 @@ def simulate(
 
     Returns:
         A `gossip.Run`: `loss` and `accuracy` at the end, and `curves()` and `moments()` against seconds and bytes.
-        Your models hold their final values.
+        Their `samples` are steps. Your models hold their final values.
 
     Raises:
         SpecError: If an argument, or what `make_member` returns, is not as described, or the models do not fit into
             memory.
+        GossipError: If no member finishes, as when the learning rate is so high that all models diverge.
     """
     if not callable(make_member):
         raise SpecError(f"make_member={make_member!r:.60}: expected a function that takes a member's number")
@@ -96,12 +98,20 @@ def simulate(
         speed = _bytes_per_s(link)
         figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
 
+    trained: dict[int, set[nn.Parameter]] = {}  # by member
+
     def loop_of(policy: PolicyConfig, number: int) -> UserLoop:
         with torch.random.fork_rng():  # all begin with the same weights, and a restart does not repeat batches
             torch.manual_seed(seed)
             model, optimizer, step, evaluate = _checked(make_member(number))
         own, optimizers = unwrapped(model), listed(optimizer)
         check_trains(own, optimizers)
+        trained[number] = {each for each in own.parameters() if each.requires_grad}
+        if sharing := [other for other in trained if other != number and trained[other] & trained[number]]:
+            raise SpecError(
+                f"make_member gave members {sharing[0]} and {number} the same parameters; expected a new model and "
+                "optimizer from each call"
+            )
         hook = partial(hook_steps, own, optimizers, renormalise=renormalise, announces=False)
         exchanged = user_model(own, optimizers, None, shared_buffers, policy.rule)
         return UserLoop(exchanged, hook, step, partial(_score, own, evaluate))
@@ -112,7 +122,7 @@ def simulate(
         return loop_experiment(loops.model, steps, "torch-simulated", scaling), loops
 
     with torch.random.fork_rng():
-        return run_simulation(
+        run = run_simulation(
             workload,
             ("members", members),
             Conditions() if preset is None else preset,
@@ -125,6 +135,13 @@ def simulate(
             seed=seed,
             together=together,
         )
+    if idle := members - sum(node["steps"] > 0 for node in run.nodes[:members]):
+        warnings.warn(
+            f"{idle} of {members} members made no step: the run was over before they had joined. Check that delay_s is "
+            "in seconds, give the run more steps, or pass together=True",
+            stacklevel=2,
+        )
+    return run
 
 
 def _bytes_per_s(link: Any) -> float:

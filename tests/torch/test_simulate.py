@@ -82,6 +82,17 @@ def test_one_member_reports_its_accuracy(tmp_path: Path) -> None:
     assert run.result["seconds"] == pytest.approx(10, abs=0.5) and run.moments()[-1]["loss_mean"] is None
 
 
+def test_members_that_never_join_are_reported(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match="2 of 3 members made no step"):
+        run_of(Members(), tmp_path / "run", steps=40, delay_s=40)
+
+
+def test_members_that_share_a_model_are_refused(tmp_path: Path) -> None:
+    only = Members()(0)
+    with pytest.raises(SpecError, match="members 0 and 1 the same parameters"):
+        run_of(lambda number: only, tmp_path / "run")
+
+
 def changed(place: int, value: Any) -> Any:
     return lambda number: tuple(value if n == place else each for n, each in enumerate(Members()(number)))
 
