@@ -85,7 +85,7 @@ class EffectStages:
             ev.LoadFragment: self._load_fragment,
             ev.CompareDonors: lambda e: [Stage(trainer.loss_thread, lambda _: trainer.compare_donors(e.donors))],
             ev.AcceptFragments: lambda e: [self._on_store(self._accept_fragments)],
-            ev.TakeFragments: lambda e: [self._on_trainer(trainer.transfer.drop)],
+            ev.TakeFragments: lambda e: [self._on_trainer(trainer.transfer.begin)],
             ev.DropFragments: lambda e: [self._on_trainer(trainer.transfer.drop)],
             ev.SaveCheckpoint: self._save_checkpoint,
             ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],

@@ -53,6 +53,7 @@ class ModelTransfer:
         self.replica, self.differences = replica, differences
         self.is_final = False  # the model no longer changes, so it may be sent for the final mean
         self.served = 0  # fragments
+        self._is_awaited = True  # the swarm's model, as by any newcomer
         self._arrived: Bodies | None = None  # of the swarm's model, until it is accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # of these, once they are compared; the best one first
 
@@ -115,8 +116,15 @@ class ModelTransfer:
         """Whether some of the swarm's model has arrived, and is neither accepted nor dropped yet."""
         return self._arrived is not None
 
+    def begin(self) -> None:
+        """Get ready for another download, by a member that has fallen behind."""
+        self.drop()
+        self._is_awaited = True
+
     def keep(self, donor: bytes, index: int, body: bytes, is_audited: bool) -> None:
         """Keep a fragment that `decode` has read. Of an audited one each donor's copy is kept, of others the last."""
+        if not self._is_awaited:  # it was late, and the download has ended
+            return
         self._arrived = self._arrived or self.new_bodies()
         self._arrived.put(donor, index, body, replaces=not is_audited)
 
@@ -168,10 +176,10 @@ class ModelTransfer:
         self.drop()
 
     def drop(self) -> None:
-        """Forget what has arrived of the swarm's model."""
+        """End the download, and forget what has arrived."""
         if self._arrived is not None:
             self._arrived.close()
-        self._arrived, self._donors = None, ()
+        self._arrived, self._donors, self._is_awaited = None, (), False
 
     def _first_of(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
         """Each fragment from the first of these donors that has sent it."""

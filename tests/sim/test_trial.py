@@ -54,7 +54,7 @@ def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 273], ids=["upload cap", "broken link"])
+@pytest.mark.parametrize("seed", [1, 273, 301], ids=["upload cap", "broken link", "late fragment"])
 def test_the_final_mean_is_completed_despite_a_fault(seed: int) -> None:
     play(seed, Kind.STREAMED)
 
