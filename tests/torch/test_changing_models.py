@@ -17,7 +17,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 import gossip.torch as swarms  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
-from gossip.torch import ranks  # noqa: E402
+from gossip.torch import blocks, ranks  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -224,6 +224,19 @@ def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> N
         model.register_buffer("b" * (1 + number), buffer)
     with warnings.catch_warnings(action="error"), join(model, tmp_path / "a") as swarm:
         swarm.optimizer.step()
+
+
+def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a card nothing can be pinned, so that one argument is dropped."""
+    empty, given = torch.empty, torch.ones(3)
+    monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **more: empty(*shape, **more))
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        with torch.device("meta"):
+            found = blocks.pinned_like(given)
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert found.is_cpu and found.dtype == torch.float32
 
 
 def test_ranks_send_messages_from_their_models_card() -> None:

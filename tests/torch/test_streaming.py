@@ -51,6 +51,7 @@ class Member:
         with self.swarm:
             while not self.swarm.is_over:
                 self.step(1)
+            self.swarm._sync.sync_now()  # else the model lacks its half of the last exchanges
             self.last = self.x
 
     @property
