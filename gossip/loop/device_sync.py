@@ -58,6 +58,7 @@ class DeviceSync(LoopSteps):
             self.news.set()
 
     def sync_now(self, *, takes_x: bool = False) -> None:
+        self._device.check()  # a mean may follow, which must read the tensors that the model has now
         self.do_jobs()
         self._sample_if_due()
 

@@ -219,6 +219,12 @@ def test_a_model_with_invalid_numbers_leaves(new: New) -> None:
         member.step(1000)
 
 
+def test_a_replaced_parameter_is_reported_when_the_member_leaves(new: New) -> None:
+    member = new("a").join(steps=10**6)
+    with pytest.raises(GossipError, match="other parameters than when it joined"), member.swarm:
+        member.model.weight = torch.nn.Parameter(member.x)
+
+
 def test_frozen_weights_that_differ_are_named(new: New) -> None:
     members = new("a"), new("b")
     for number, member in enumerate(members):
