@@ -79,7 +79,7 @@ class Swarm:
                 self.step()
         compared = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
         for newcomer in self.newcomers.values():
-            newcomer.transfer.drop()
+            newcomer.transfer.begin()  # for the next join
         return compared, liar
 
 

@@ -27,8 +27,9 @@ from gossip.training.effect_stages import EffectStages, Stage
 from gossip.training.interface import NodeTrainer, Where
 
 ROUNDING = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
-# Allowed share of blocks that move away: a check of 16 bits misses one unreadable block in 65,536. It misses the same
-# block again while the two nodes differ there in the same way, so that block counts once.
+# Allowed share of blocks that move away: a check of 16 bits misses one unreadable block in 65,536. Such an exchange
+# leaves the two nodes apart by just what the check cannot see. It then misses that block again, also with every other
+# node that is near one of them, so a block counts once.
 MISREAD = 1e-4
 Exchange = tuple[str, int]  # the node that began it, and its id
 
@@ -45,7 +46,7 @@ class ExchangeAudit:
         self.refined: dict[Exchange, NDArray[np.int64]] = {}  # the blocks that were coarse in the node that answered
         self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
         self._blocks = 0  # answered so far
-        self._misread: dict[tuple[str, str, int], None] = {}  # who offered, who answered, the block that moved away
+        self._misread: set[int] = set()  # blocks that moved away
         self._moved: dict[tuple[Exchange, str], NDArray[np.float32]] = {}  # by how much the answering node has moved
 
     @property
@@ -69,8 +70,7 @@ class ExchangeAudit:
         offered, moved = self._offered[exchange], after - before
         towards = (moved * np.sign(offered - before)).reshape(-1, BLOCK)
         self._blocks += len(towards)
-        for block in np.flatnonzero((towards < -_rounding(before)).any(1)).tolist():
-            self._misread[exchange[0], by, block] = None
+        self._misread.update(np.flatnonzero((towards < -_rounding(before)).any(1)).tolist())
         away = len(self._misread)
         is_rare = away <= 1 + self._blocks * MISREAD
         require(is_rare, f"{by} moves towards what {exchange} offered ({away} blocks of {self._blocks} did not)")
