@@ -76,7 +76,7 @@ def simulate(
         rule: As for `join`.
         folder: For the run's events; a new one under runs/ unless given.
         on_progress: Called about once a second with a `gossip.Progress`; pass `print` to see it.
-        **figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
+        figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
 
     Returns:
         A `gossip.Run`: `loss` and `accuracy` at the end, and `curves()` and `moments()` against seconds and bytes.
