@@ -8,9 +8,10 @@ import secrets
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -96,8 +97,7 @@ class LoopMember:
         self._asked, self._is_alone = 0, False
         self._join(model, options, lock)
         try:
-            if self._model.names != model.names and not self._model.frozen.matches_by_sketch(self._node.others):
-                raise OtherModelError(model.names, self._model.names, self._frozen_difference())
+            self._check_frozen(model.names)
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
             self._sync.sync_now()
@@ -108,6 +108,24 @@ class LoopMember:
     def _abort_join(self) -> None:
         self._node.stop("it could not join")
         self._trainer.close()
+
+    def _check_frozen(self, names: tuple[str, ...]) -> None:
+        """Raises OtherModelError unless the frozen parameters are the swarm's. names: the model's own description."""
+        if self._model.names != names and not self._model.frozen.matches_by_sketch(self._node.others):
+            raise OtherModelError(names, self._model.names, self._frozen_difference())
+
+    def _may_change_model(self, names: tuple[str, ...]) -> bool:
+        """Whether the node's jobs may be done while it joins. Raises as `_check_frozen` does.
+
+        Jobs write to a streamed model's tensors, and a model that is refused must stay as it was.
+        """
+        frozen, others = self._model.frozen, self._node.others
+        if self._model.names == names or not (others or self._trainer.transfer.is_loading):
+            return True
+        if frozen.wanted(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
+            return False
+        self._check_frozen(names)
+        return True
 
     def _frozen_difference(self) -> str:
         """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
@@ -123,24 +141,34 @@ class LoopMember:
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
+        may_begin = partial(self._may_change_model, model.names)
         if (past := options.past) is not None:
             names, unfrozen = from_canonical(past.experiment.encode()).model.torch, int(past.unfrozen, 16)
             if names and (names, unfrozen) != (model.names, 0):
                 model = model.remade(names, unfrozen) or model
         try:
-            self._enter(model, options, lock)
+            self._enter(model, options, lock, may_begin)
         except OtherModelError as error:
-            if (remade := model.remade(error.names, 0)) is None:
+            if error.names == model.names or (remade := model.remade(error.names, 0)) is None:
                 raise
-            self._enter(remade, options)
+            self._enter(remade, options, None, may_begin)
 
-    def _enter(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
-        """Start a node, and wait until it has a state; start it again while others exchange more parameters."""
+    def _enter(
+        self,
+        model: UserModel,
+        options: LoopOptions,
+        lock: RunLock | None = None,
+        may_begin: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Start a node, and wait until it has a state; start it again while others exchange more parameters.
+
+        may_begin: see `LoopSteps.do_jobs`.
+        """
         progress, has_state = Progress(options.on_notice, STATE_WITHIN_S), bool(options.past and options.past.notes)
         self._start(model, options, lock)
         try:
             while True:
-                self._sync.do_jobs(0.1)
+                self._sync.do_jobs(0.1, may_begin)
                 is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
                 if self._node.is_over and self._node.ends_by_download:  # such a node waits for `finish`
                     is_ready |= not self._trainer.transfer.is_loading

@@ -8,9 +8,9 @@ model (model_sync.py), or in place (device_sync.py).
 from __future__ import annotations
 
 import math
-import queue
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 
 from gossip.loop.whole_model import WholeModel
@@ -49,7 +49,8 @@ class LoopSteps(ABC):
         self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
 
         self.clock, self._stepped_at_s = clock, clock()
-        self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()  # the core bounds what it asks for at once
+        self._jobs: deque[Job] = deque()  # the core bounds what it asks for at once
+        self._is_posted = threading.Event()
 
     @property
     @abstractmethod
@@ -124,23 +125,29 @@ class LoopSteps(ABC):
 
     def post(self, job: Job) -> None:
         """Have the user's thread call `job` between two steps, with the lock. For any thread."""
-        self._jobs.put(job)
+        self._jobs.append(job)
+        self._is_posted.set()
 
-    def do_jobs(self, timeout_s: float = 0.0) -> None:
-        """Do the jobs that are waiting, in order. With a timeout, wait so long for the first one."""
+    def do_jobs(self, timeout_s: float = 0.0, may_begin: Callable[[], bool] = lambda: True) -> None:
+        """Do the jobs that are waiting, in order.
+
+        Args:
+            timeout_s: How long to wait for the first one.
+            may_begin: Asked once there are jobs. They keep waiting if it returns False, or raises.
+        """
         self.whole.refresh_shared()
         if self.whole.is_set_aside:  # the tensors hold another model
             self.may_step.wait(timeout_s)
             return
-        try:
-            jobs = [self._jobs.get(timeout=timeout_s)] if timeout_s else []
-        except queue.Empty:
-            return
-        if waiting := len(jobs) + self._jobs.qsize():
+        if timeout_s:
+            self._is_posted.clear()
+            if not self._jobs:
+                self._is_posted.wait(timeout_s)
+        if (waiting := len(self._jobs)) and may_begin():
             with self.lock:
                 self._before_jobs()
                 for _ in range(waiting):
-                    (jobs.pop() if jobs else self._jobs.get())()
+                    self._jobs.popleft()()
 
     def _before_jobs(self) -> None:  # noqa: B027
         """Prepare the tensors."""

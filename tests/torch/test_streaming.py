@@ -225,13 +225,14 @@ def test_a_replaced_parameter_is_reported_when_the_member_leaves(new: New) -> No
         member.model.weight = torch.nn.Parameter(member.x)
 
 
-def test_frozen_weights_that_differ_are_named(new: New) -> None:
-    members = new("a"), new("b")
+def test_frozen_weights_that_differ_are_named_and_leave_the_model_untouched(new: New) -> None:
+    members = new("a"), new("b", 1)
     for number, member in enumerate(members):
         for name, value in ("same", 1.0), ("other", 1.0 + number):
             member.model.register_parameter(name, torch.nn.Parameter(torch.full((9,), value), requires_grad=False))
     with pytest.raises(GossipError, match=r"frozen parameters with other values: other\. Load"):
         members[1].join(members[0].join(steps=100).swarm.ticket)
+    assert members[1].x.equal(members[1].start)
 
 
 @pytest.mark.parametrize(
