@@ -307,6 +307,21 @@ def test_second_moments_stay_above_their_bound(device: Any) -> None:
         assert np.allclose(squares, least((0.9, 0.999), 2) * means**2, rtol=1e-3, atol=0.0)
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("sign", [1, -1])
+def test_second_moments_of_two_bytes_are_rounded_without_bias(device: Any, dtype: Any, sign: int) -> None:
+    """Rounding to the nearest number would drop these changes, and rounding down would raise Adam's steps."""
+    layer = nn.Linear(256, 300, bias=False, dtype=dtype).to(device)
+    optimizer, weight = torch.optim.Adam(layer.parameters()), layer.weight
+    moments = {"exp_avg": torch.zeros_like(weight), "exp_avg_sq": torch.full_like(weight, 1.5)}
+    optimizer.state[weight] = {"step": torch.tensor(1.0), **moments}
+    model = user_model(layer, optimizer, rule=Rule()).device
+    blocks, change = np.arange(0, 300, 2, dtype=np.int32), sign * torch.finfo(dtype).eps / 20
+    for _ in range(10):
+        model.add_to_squares(blocks, np.full((150, 256), change, np.float32))
+    assert (model.read([], [blocks])[0] - 1.5).mean() == pytest.approx(10 * change, rel=0.03)
+
+
 def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> None:
     """Fused AdamW then has a state, and counts 0 steps."""
     model, scaler = nn.Linear(64, 64), torch.amp.GradScaler("cpu", init_scale=2.0**30)
