@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from gossip.loop.whole_model import WholeModel
 from gossip.mixing.replica import Replica
+from gossip.platforms.signals import ctrl_c_deferred
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.training.interface import Where
 
@@ -124,7 +125,10 @@ class LoopSteps(ABC):
     # -- Jobs ----------------------------------------------------------------------------------------
 
     def post(self, job: Job) -> None:
-        """Have the user's thread call `job` between two steps, with the lock. For any thread."""
+        """Have the user's thread call `job` between two steps, with the lock. For any thread.
+
+        Ctrl-C waits for the end of the job. A second one interrupts it, and the job is then called again later.
+        """
         self._jobs.append(job)
         self._is_posted.set()
 
@@ -147,7 +151,17 @@ class LoopSteps(ABC):
             with self.lock:
                 self._before_jobs()
                 for _ in range(waiting):
-                    self._jobs.popleft()()
+                    self._do_next_job()
+
+    def _do_next_job(self) -> None:
+        """The node waits for every job, and the user may catch Ctrl-C and train on, so none may be lost."""
+        with ctrl_c_deferred():
+            job = self._jobs.popleft()
+            try:
+                job()
+            except KeyboardInterrupt:
+                self._jobs.appendleft(job)
+                raise
 
     def _before_jobs(self) -> None:  # noqa: B027
         """Prepare the tensors."""

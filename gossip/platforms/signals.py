@@ -32,6 +32,28 @@ def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator
             signal.signal(number, earlier)
 
 
+@contextlib.contextmanager
+def ctrl_c_deferred() -> Iterator[None]:
+    """The first Ctrl-C within this context takes effect at its end; a second one at once. For any thread."""
+    handler, presses = signal.getsignal(signal.SIGINT), 0
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def on_ctrl_c(number: int, frame: Any) -> None:
+        nonlocal presses
+        presses += 1
+        if presses > 1:
+            handler(number, frame)
+
+    try:
+        with on_signals(on_ctrl_c, signal.SIGINT):
+            yield
+    finally:
+        if presses == 1:
+            handler(signal.SIGINT, None)
+
+
 def hangup_signals() -> tuple[int, ...]:
     """SIGHUP, which a closed terminal sends; nothing on Windows, and under nohup."""
     if sys.platform == "win32":

@@ -144,9 +144,14 @@ class EffectStages:
         ]
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
-        exchange_id = effect.header.number
+        exchange_id, has_begun = effect.header.number, False
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
+            nonlocal has_begun
+            if has_begun:  # Ctrl-C has interrupted it on a user's thread, and nothing may be applied twice
+                self._replica.forget(exchange_id)
+                return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
+            has_begun = True
             done = self._replica.apply(exchange_id, answer, effect.peer)
             return ev.Mixed(exchange_id, done.blocks, done.failed, done.momentum_mixed, done.relative_distance)
 
