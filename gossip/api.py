@@ -45,7 +45,7 @@ from gossip.spec.changed_data import with_current_data
 from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
-from gossip.ui.listener import Listener, MemberListener, OnProgress, Progress, SimulationListener
+from gossip.ui.listener import Listener, LoopsListener, MemberListener, OnProgress, Progress, SimulationListener
 
 __all__ = ["Conditions", "Experiment", "Progress", "TrainedModel"]  # handed on
 
@@ -338,7 +338,7 @@ def run_simulation(
     )
     wanted, loops = workload_of(plan.tuning.policy)
     run_dir = Path(folder) if folder is not None else None
-    listener = SimulationListener(wanted.name, on_progress)
+    listener = (SimulationListener if loops is None else LoopsListener)(wanted.name, on_progress)
     simulation = Simulation(wanted, plan, run_dir=run_dir, console=listener, loops=loops)
     result = simulation.run()
     listener.show()

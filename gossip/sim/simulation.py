@@ -245,24 +245,25 @@ class Simulation:
     def _deviations(self, result: dict[str, Any]) -> Iterator[str]:
         """What was not as asked for, as in a run of a few seconds, a sentence each."""
         ended_at, asked, samples = self.swarm.world.now(), self.experiment.train.samples, result["samples"]
+        unit = "steps" if self.experiment.model.torch else "samples"
         alone = sum(not node["exchanges"] for node in result["nodes"])
         if alone and self.plan.nodes > 1 and self.plan.workload != "none":
             yield (
                 f"{alone} of {self.plan.nodes} nodes never exchanged with another: it takes seconds to meet; "
-                "give the run more samples, or each step more time (--step, or step_s in Python)"
+                f"give the run more {unit}, or each step more time (--step, or step_s in Python)"
             )
         for partition in self.plan.conditions.partitions:
             if partition.at_s >= ended_at:
                 yield f"no partition at {partition.at_s:g} s: the run was over after {ended_at:.1f} s"
         if samples > OVERSHOOT_REPORTED * asked:
             why = (
-                "nodes report their samples a few times a second, and need some seconds to agree that the"
-                " run is over; give the run more samples, or each step more time (--step, or step_s in "
+                f"nodes report their {unit} a few times a second, and need some seconds to agree that the"
+                f" run is over; give the run more {unit}, or each step more time (--step, or step_s in "
                 "Python)"
             )
             if self.plan.conditions.partitions:
                 why = "while the swarm is cut in two each half counts for itself"
-            yield f"{samples:,} samples instead of {asked:,}: {why}"
+            yield f"{samples:,} {unit} instead of {asked:,}: {why}"
 
     def _is_over(self) -> bool:
         return self._is_cut_short or (not self._living and len(self.stories) >= self.plan.nodes)

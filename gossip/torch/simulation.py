@@ -75,7 +75,8 @@ def simulate(
         shared_buffers: As for `join`.
         rule: As for `join`.
         folder: For the run's events; a new one under runs/ unless given.
-        on_progress: Called about once a second with a `gossip.Progress`; pass `print` to see it.
+        on_progress: Called about once a second with a `gossip.Progress`, which has the worst member's `loss` and
+            `accuracy`; pass `print` to see it.
         figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
 
     Returns:

@@ -49,11 +49,13 @@ def accuracy_picture(
     subtitle: str = "",
     target: float | None = None,
     alone: float | None = None,
+    counts_steps: bool = False,
 ) -> str:
     """Two panels side by side as a complete SVG document.
 
     target: the accuracy asked for, drawn as a dashed line. alone: the accuracy of a node without the others, a dotted
     line. Points whose accuracy is not from 0 to 1, such as nan, are left out. A curve may have no points.
+    counts_steps: the points have steps in place of samples, as those of users' loops do.
     """
     curves = [_Drawn(curve, number) for number, curve in enumerate(history)]
     points = [point for drawn in curves for point in drawn.points]
@@ -63,7 +65,7 @@ def accuracy_picture(
     height = LEGEND_TOP + legend_height + 6
     body: list[str] = []
     axes: tuple[tuple[int, str, Callable[[float], str]], ...] = (
-        (0, "samples trained by the whole swarm", draw.count),
+        (0, f"{'steps made' if counts_steps else 'samples trained'} by the whole swarm", draw.count),
         (1, "bytes sent by the node itself", _bytes),
     )
     for (column, label, unit), left in zip(axes, PANEL_LEFTS, strict=True):

@@ -42,6 +42,8 @@ SCALING_SUGGESTION = (
 class SwarmView:
     """A table of nodes, the swarm's progress, and the latest notes."""
 
+    unit = "samples"  # of the run's length
+
     def __init__(self, title: str) -> None:
         self.title = title
         self.rows: dict[str, NodeHistory] = {}
@@ -92,15 +94,23 @@ class SwarmView:
             f"local accuracy {share(accuracy)} (own copies, own samples)" if is_own else f"accuracy {share(accuracy)}"
         )
 
+    @property
+    def loss_max(self) -> float | None:
+        """The highest loss on held-out samples, where that is shown."""
+        return None
+
+    def worst_text(self) -> str:
+        """How the worst node does, for a plain line."""
+        return f"worst {self.accuracy_text(self.accuracy_min)}"
+
     def line(self) -> str:
         """The state of the whole swarm in one plain line."""
         live = self.training
         per_s = sum(row.figures.get("samples_per_s", 0.0) for row in live)
         up = sum(row.per_s("bytes_sent") for row in live)
-        worst = self.accuracy_text(self.accuracy_min)
         return (
-            f"{self.progress:4.0%}  {counted(len(live), 'node')} training  worst {worst}  "
-            f"{rate(per_s)} samples/s  {up / 1000:,.0f} kB/s sent"
+            f"{self.progress:4.0%}  {counted(len(live), 'node')} training  {self.worst_text()}  "
+            f"{rate(per_s)} {self.unit}/s  {up / 1000:,.0f} kB/s sent"
         )
 
 

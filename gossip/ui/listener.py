@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from rich.console import Console
 
 from gossip.ui.console import SwarmConsole
-from gossip.ui.simulation_console import SimulationConsole
+from gossip.ui.simulation_console import LoopsView, SimulationConsole
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +20,7 @@ class Progress:
     accuracy: float | None  # the worst training node's, on a part of the held-out samples; None before any evaluation
     text: str = field(repr=False)
     is_local: bool = False  # the accuracy is that of members' own copies on their own samples, not the common model's
+    loss: float | None = None  # the worst member's on held-out samples, in `gossip.torch.simulate`
 
     def __str__(self) -> str:
         return self.text
@@ -44,7 +45,8 @@ class Listener(SwarmConsole):
     def show(self) -> None:
         if self._on_progress is not None:
             view = self.view
-            self._on_progress(Progress(view.progress, view.accuracy_min, self.line().strip(), view.is_of_own_copies))
+            text = self.line().strip()
+            self._on_progress(Progress(view.progress, view.accuracy_min, text, view.is_of_own_copies, view.loss_max))
 
 
 class MemberListener(Listener):
@@ -62,3 +64,9 @@ class MemberListener(Listener):
 
 class SimulationListener(Listener, SimulationConsole):
     """The same for a simulated swarm, with its virtual time."""
+
+
+class LoopsListener(SimulationListener):
+    """The same for simulated loops of a user."""
+
+    view_of = LoopsView

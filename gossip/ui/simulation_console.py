@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossip.spec.units import duration
-from gossip.ui.console import SwarmConsole, SwarmView
+from gossip.ui.console import SwarmConsole, SwarmView, share
 
 ROWS_MAX = 16  # nodes; above this, one line for the whole swarm replaces the table
 
@@ -44,6 +44,32 @@ class SimulationView(SwarmView):
         bar.add_row(ProgressBar(total=1.0, completed=self.progress, width=width), text)
         yield bar
         yield from (Text("  " + note, style="dim") for note in self.notes)
+
+
+class LoopsView(SimulationView):
+    """The same for users' loops. They count steps, and measure a loss, an accuracy or both."""
+
+    unit = "steps"
+
+    @property
+    def loss_max(self) -> float | None:
+        return max(self._measured("held_out_loss"), default=None)
+
+    @property
+    def accuracy_min(self) -> float | None:
+        return min(self._measured("accuracy"), default=None)
+
+    def worst_text(self) -> str:
+        loss, accuracy = self.loss_max, self.accuracy_min
+        parts = [] if loss is None else [f"worst loss {loss:.4g}"]
+        if accuracy is not None:
+            parts.append(f"worst accuracy {share(accuracy)}")
+        return "  ".join(parts) or "not evaluated yet"
+
+    def _measured(self, figure: str) -> list[float]:
+        """Also of nodes that have finished, so that the last line shows the result."""
+        rows = [*self.training, *(row for row in self.rows.values() if row.end == "finished")]
+        return [row.figures[figure] for row in rows if figure in row.figures]
 
 
 class SimulationConsole(SwarmConsole):

@@ -29,12 +29,12 @@ def save(
 ) -> None:
     """Write the plot and the result to the run's folder. when: when the run began, for the plot's subtitle."""
     curves = [curve for curve in map(_curve, histories) if curve.points]
-    subtitle = f"{len(histories)} nodes, {experiment.data.partition}, {when}" + ", on synthetic samples" * (
-        "epsilon" in result
-    )
+    is_loop = bool(experiment.model.torch)  # it counts steps, and divides its data itself
+    parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
+    subtitle = ", ".join(parts) + ", on synthetic samples" * ("epsilon" in result)
     shown = curves if len(curves) <= CURVES_MAX else gathered(curves)
     alone = result.get("accuracy_alone_max")
-    run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=alone))
+    run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=alone, counts_steps=is_loop))
     result["picture"] = str(run.picture)
     run.note(result=result)
 

@@ -82,6 +82,23 @@ def test_one_member_reports_its_accuracy(tmp_path: Path) -> None:
     assert run.result["seconds"] == pytest.approx(10, abs=0.5) and run.moments()[-1]["loss_mean"] is None
 
 
+@pytest.mark.parametrize("has_accuracy", [False, True])
+def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Path) -> None:
+    members, shown = Members(lambda loss: {"loss": loss} | ({"accuracy": 0.5} if has_accuracy else {})), []
+    run = run_of(members, tmp_path / "run", steps=60, on_progress=shown.append)
+    last, worst = shown[-1], max(point["loss"] for point in run.curves()[-3:])
+    assert last.loss == pytest.approx(worst) and f"worst loss {worst:.4g}" in str(last)
+    assert ("accuracy 50.0%" in str(last)) == ("accuracy" in str(last)) == has_accuracy
+    picture = Path(run.result["picture"]).read_text(encoding="utf-8")
+    assert "steps/s" in str(last) and "steps made by the whole swarm" in picture
+    assert "samples" not in "".join([*map(str, shown), picture]) and run.result["samples"] >= 60
+
+
+def test_deviations_count_steps(tmp_path: Path) -> None:
+    deviations = run_of(Members(), tmp_path / "run", steps=6, step_s=0.001, together=True).result["deviations"]
+    assert deviations and all("more steps" in each and "samples" not in each for each in deviations)
+
+
 def test_members_that_never_join_are_reported(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="2 of 3 members made no step"):
         run_of(Members(), tmp_path / "run", steps=40, delay_s=40)
