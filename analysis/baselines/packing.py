@@ -1,4 +1,4 @@
-"""Lossy compression of vectors: 8 or 4 bits a number, signs only, or the largest numbers only.
+"""Lossy compression of vectors: 8, 4 or 2 bits a number, signs only, or the largest numbers only.
 
 A packing is a pair of functions. `pack` turns float32[n] into bytes. `unpack` takes the bytes and n, and returns an
 approximation of the vector, float32[n].
@@ -59,6 +59,29 @@ def _unpack_int4(body: bytes, n: int) -> Vector:
     return (levels.reshape(-1, BLOCK) * steps[:, None]).ravel()[:n]
 
 
+def _pack_int2(x: Vector) -> bytes:
+    """Two magnitudes for each block, float16, then two bits for each number: its sign, and which magnitude it has.
+
+    They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
+    which error feedback needs.
+    """
+    sizes, starts = np.abs(x), np.arange(0, x.size, BLOCK)
+
+    def mean(of: NDArray[np.bool_]) -> Vector:
+        return np.add.reduceat(sizes * of, starts) / np.maximum(1, np.add.reduceat(of, starts, dtype=np.float32))
+
+    is_large = sizes > np.repeat(mean(np.ones(x.size, np.bool_)), BLOCK)[: x.size]
+    return np.array([mean(~is_large), mean(is_large)], np.float16).tobytes() + np.packbits([x > 0, is_large]).tobytes()
+
+
+def _unpack_int2(body: bytes, n: int) -> Vector:
+    means = np.frombuffer(body, np.float16, 2 * -(-n // BLOCK)).reshape(2, -1)
+    small, large = np.repeat(means.astype(np.float32), BLOCK, axis=1)[:, :n]
+    bits = np.unpackbits(np.frombuffer(body, np.uint8, offset=means.nbytes), count=2 * n)
+    is_positive, is_large = bits.view(np.int8).reshape(2, n)
+    return (small + is_large * (large - small)) * (2 * is_positive - 1)
+
+
 def _pack_signs(x: Vector) -> bytes:
     """The mean magnitude of each block, float32, then a bit for each number.
 
@@ -109,5 +132,6 @@ INT4 = Packing(_pack_int4, _unpack_int4)
 INT4_LZ4 = Packing(
     lambda x: lz4.block.compress(_pack_int4(x)), lambda body, n: _unpack_int4(lz4.block.decompress(body), n)
 )
+INT2 = Packing(_pack_int2, _unpack_int2)
 SIGNS = Packing(_pack_signs, _unpack_signs)
 TOP = Packing(_pack_top, _unpack_top)
