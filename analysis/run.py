@@ -6,6 +6,9 @@
     python analysis/run.py --confirm    after a refactoring: keep the stale cells that one seed reproduces exactly
     python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
 
+--only chooses cells by their arguments, as in `bandwidth --only task=text --only bits=0.025`. Cells without such an
+argument are left out, and several values of one argument are alternatives.
+
 An interrupted benchmark keeps its finished cells. Live runs need an idle machine, and run one at a time.
 """
 
@@ -17,22 +20,22 @@ from collections.abc import Sequence
 from concurrent.futures import as_completed
 from pathlib import Path
 
-from benchmarks import documents, rows
-from benchmarks.benchmark import Benchmark, Case
-from benchmarks.catalog import BENCHMARKS, BYTES
+from benchmarks import bandwidth_plot, documents, rows
+from benchmarks.benchmark import Benchmark, Case, matches
+from benchmarks.catalog import BANDWIDTH, BENCHMARKS, BYTES
 from lab import save
 from script import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
 
 sys.path.append(str(Path(__file__).parent / "bench"))
 
 
-def measure(benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False) -> None:
+def measure(benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False, processes: int = 0) -> None:
     """Replace the rows of these cases, and delete those of cases that the table no longer has."""
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
     live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
     rows_of = benchmark.confirm if confirm else benchmark.measure
-    for group, processes in (([case for case in cases if case not in live], 0), (live, 1)):
-        workers = pool(processes)
+    for group, size in (([case for case in cases if case not in live], processes), (live, 1)):
+        workers = pool(size)
         try:
             for future in as_completed([workers.submit(rows_of, case) for case in group]):
                 *_, last = new = future.result()
@@ -43,9 +46,10 @@ def measure(benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False) 
             workers.shutdown(cancel_futures=True)
 
 
-def repeat(benchmarks: Sequence[Benchmark], count: int) -> bool:
+def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()) -> bool:
     """Whether each figure of so many random rows comes out again, within the width of its range over the seeds."""
     kept = [(each, row) for each in benchmarks for row in rows.read(each.name) if row.seed in each.seeds]
+    kept = [(each, row) for each, row in kept if matches(row.case, only)]
     verdicts = []
     for benchmark, row in random.sample(kept, min(count, len(kept))):
         print(f"{benchmark.name}, seed {row.seed}: {line_of(row.case | row.tuned)}", flush=True)
@@ -65,28 +69,42 @@ def main() -> None:
         confirm=Option(False, "cells that differ, and live ones, are measured again"),
         stale=Option(False, "the exit status is 1 if there are any"),
         repeat=Option(None, "the exit status is 1 if one differs", type=int, metavar="ROWS"),
+        only=Option([], "cells with this argument", action="append", nargs=None, metavar="ARGUMENT=VALUE"),
+        processes=Option(0, "simulations at a time; 0 is one for each core"),
     )
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in BENCHMARKS]:
         parser.error(f"{unknown[0]!r}: expected one of {', '.join(BENCHMARKS)}")
     if options.repeat is not None and options.repeat < 1:
         parser.error(f"--repeat {options.repeat}: expected a number from 1")
+    if options.processes < 0:
+        parser.error(f"--processes {options.processes}: expected a number from 0")
     if options.again and not options.names:
         parser.error("--again: expected the names of the benchmarks to measure")
     chosen = [BENCHMARKS[name] for name in options.names or BENCHMARKS]
+
+    def selected(cases: Sequence[Case]) -> list[Case]:
+        return [case for case in cases if matches(case, options.only)]
+
+    if not selected(cases := [case for each in chosen for case in each.cases()]):
+        example = " ".join(f"{name}={value}" for name, value in cases[-1].items())
+        parser.error(f"--only {' '.join(options.only)}: no cell has that; expected arguments such as {example}")
     if options.stale:
-        stale = [each.name + "\n" for each in chosen if each.stale_cases()]
+        stale = [each.name + "\n" for each in chosen if selected(each.stale_cases())]
         sys.stdout.writelines(stale)
         sys.exit(1 if stale else 0)
     if options.repeat:
-        sys.exit(0 if repeat(chosen, options.repeat) else 1)
+        sys.exit(0 if repeat(chosen, options.repeat, options.only) else 1)
     for benchmark in chosen if options.names or options.confirm else ():
-        measure(benchmark, benchmark.cases() if options.again else benchmark.stale_cases(), options.confirm)
+        cases = selected(benchmark.cases() if options.again else benchmark.stale_cases())
+        measure(benchmark, cases, options.confirm, options.processes)
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:
         path.write_text(documents.generated(path), encoding="utf-8", newline="\n")
     if BYTES in chosen:
         save(documents.plot(), rows.FOLDER / "frontier.png")
+    if BANDWIDTH in chosen:
+        save(bandwidth_plot.figure(), rows.FOLDER / "bandwidth.png")
 
 
 if __name__ == "__main__":

@@ -18,6 +18,24 @@ TUNING_SEED = 1
 DOUBLINGS_MAX = 4  # of a learning rate, up or down
 
 
+def fingerprint_of(code: Sequence[str]) -> str:
+    return rows.fingerprint(rows.files_of(code))
+
+
+def matches(case: Case, only: Sequence[str]) -> bool:
+    """Whether the case has these arguments, each given as NAME=VALUE. Several values of one name are alternatives."""
+    wanted = [each.partition("=")[::2] for each in only]
+    found = {name for name, text in wanted if name in case and _is_written(case[name], text)}
+    return found == {name for name, _ in wanted}
+
+
+def _is_written(value: object, text: str) -> bool:
+    try:
+        return value == float(text)
+    except ValueError:
+        return str(value) == text
+
+
 class Column(NamedTuple):
     """figure: the name of one, or a function that computes one from a row and all rows. spec: its format."""
 
@@ -44,6 +62,8 @@ class Benchmark:
     live_method: str = ""  # the only one that is live, in a simulated table
     tunes: str = ""
     seeds: Sequence[int] = (41, 42, 43)
+    narrower_code: Callable[[Case], Sequence[str]] | None = None  # of a case that measures less; else empty
+    may_have_gaps: bool = False  # cells without rows, in a table that is measured in parts
 
     def case(self, line: str, column: str) -> Case | None:
         ours, theirs = self.lines[line], self.columns[column].arguments
@@ -56,8 +76,8 @@ class Benchmark:
     def kind_of(self, case: Case) -> Kind:
         return "live" if case.get("method") == self.live_method else self.kind
 
-    def fingerprint(self) -> str:
-        return rows.fingerprint(rows.files_of(self.code))
+    def code_of(self, case: Case) -> tuple[str, ...]:
+        return tuple((self.narrower_code and self.narrower_code(case)) or self.code)
 
     def runs_of(self, case: Case | None, kept: Sequence[Row]) -> list[Row]:
         """The rows that a cell reports: not those that tuned it."""
@@ -65,12 +85,13 @@ class Benchmark:
 
     def stale_cases(self) -> list[Case]:
         """Those that lack a seed of today's code."""
-        code = self.fingerprint()
-        fresh = [row for row in rows.read(self.name) if row.code == code]
+        today = {code: fingerprint_of(code) for code in set(map(self.code_of, self.cases()))}
+        fresh = [row for row in rows.read(self.name) if row.code == today.get(self.code_of(row.case))]
         return [case for case in self.cases() if len(self.runs_of(case, fresh)) < len(self.seeds)]
 
     def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
-        origin = {"commit": rows.commit_of(self.code), "code": self.fingerprint(), "machine": rows.machine()}
+        code = self.code_of(case)
+        origin = {"commit": rows.commit_of(code), "code": fingerprint_of(code), "machine": rows.machine()}
         found = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
         gc.collect()  # reference cycles hold whole models
         figures = {name: float(f"{value:.6g}") for name, value in found.items()}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from benchmarks.benchmark import TUNING_SEED, Benchmark, Column
+from benchmarks.benchmark import TUNING_SEED, Benchmark, Case, Column
 from benchmarks.rows import Row
 from gossip.sim.bad_members import ATTACKS
 
@@ -35,6 +35,15 @@ PRIVACY = [*PHOTOS, "gossip/spec/own_data.py", *packages("privacy"), *scripts("b
 
 IID, NON_IID = {"split": "iid"}, {"split": "dirichlet(0.3)"}
 EIGHT = {"nodes": 8, "steps": 400, "rate": 0.1}
+ON_A_BUDGET = {
+    "gossip": "gossip",
+    "gossip-streamed": "gossip, streamed",
+    "local": "local SGD",
+    "diloco": "DiLoCo",
+    "sparse": "SparseLoCo",
+}
+TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(ON_A_BUDGET, 3e-3)
+CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.04}
 
 
 def change(row: Row, kept: Sequence[Row]) -> float:
@@ -58,6 +67,36 @@ def sooner(row: Row, kept: Sequence[Row]) -> float:
     if not accuracies[0] <= row.figures["accuracy"] <= accuracies[-1]:
         raise ValueError(f"{row.case}: the accuracy is outside those of one node; add a shorter or longer run of it")
     return math.exp(np.interp(row.figures["accuracy"], accuracies, np.log(seconds))) / row.figures["seconds"]
+
+
+def quality(row: Row, kept: Sequence[Row]) -> float:
+    return row.figures["loss" if "loss" in row.figures else "accuracy"]
+
+
+def without_gossip(case: Case) -> list[str]:
+    """The code of a rival in the tables of bandwidth, whose rows outlast changes of gossip's algorithm."""
+    if case["method"].startswith("gossip"):
+        return []
+    shared = ROUNDS + scripts("baselines/sparse_loco", "bench/bandwidth", "bench/bandwidth_setting")
+    if case["task"] == "text":
+        return shared + scripts("bench/bandwidth_text")
+    trainer = [*packages("kernels", "models", "training"), "gossip/data/partition.py", "gossip/spec/sections.py"]
+    return shared + trainer + scripts("bench/bandwidth_convnet", "bench/non_iid_built_in", "bench/non_iid_tasks")
+
+
+def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
+    """rates: by method, where tuning begins."""
+
+    def case(method: str) -> Case:
+        return {"task": task, "method": method, "steps": steps, "rate": rates[method]}
+
+    references = {f"{task}: one machine": case("alone"), f"{task}: all-reduce": case("all-reduce") | IID}
+    return references | {
+        f"{task}, {bits}: {label}": case(method) | {"bits": bits}
+        for bits in (0.005, 0.025, 0.125, "unlimited")
+        for method, label in ON_A_BUDGET.items()
+        if method in rates
+    }
 
 
 BYTES = Benchmark(
@@ -106,6 +145,57 @@ CONDITIONS = Benchmark(
         }.items()
     },
     columns={"accuracy, %": Column({}), "MB": Column({}, "MB", ",.1f", False)},
+)
+BANDWIDTH = Benchmark(
+    name="bandwidth",
+    module="bandwidth",
+    code=[
+        *SWARM,
+        *TORCH,
+        *ROUNDS,
+        *scripts("baselines/sparse_loco", "bench/bandwidth*", "bench/non_iid_built_in", "bench/non_iid_tasks"),
+    ],
+    narrower_code=without_gossip,
+    may_have_gaps=True,
+    tunes="rate",
+    heading="task, budget: method",
+    lines=bandwidth_lines("text", 1200, TEXT_RATES) | bandwidth_lines("convnet", 1600, CONVNET_RATES),
+    columns={
+        title: column
+        for name, split in (("IID", IID), ("non-IID", {"split": "non-iid"}))
+        for title, column in {
+            f"{name}, loss or %": Column(split, quality, "#.4g"),
+            f"{name}, bits": Column(split, "bits", ".3g", False),
+            f"{name}, MB": Column(split, "MB", ",.2f", False),
+            f"{name}, seconds": Column(split, "seconds", ".0f", False),
+        }.items()
+    },
+)
+BANDWIDTH_LONG = Benchmark(
+    name="bandwidth-long",
+    module="bandwidth",
+    code=BANDWIDTH.code,
+    narrower_code=without_gossip,
+    may_have_gaps=True,
+    tunes="rate",
+    heading="mixed texts",
+    lines={
+        label: IID | {"task": "text", "rate": 3e-3} | case
+        for label, case in {
+            **{ON_A_BUDGET[m]: {"method": m, "steps": 3600, "bits": 0.025} for m in ("gossip", "gossip-streamed")},
+            "one machine": {"method": "alone", "steps": 3600},
+            **{
+                f"one machine, {n} times the steps": {"method": "alone", "steps": round(3600 * n)}
+                for n in (1.5, 1.8, 2)
+            },
+        }.items()
+    },
+    columns={
+        "loss": Column({}, "loss", ".3f"),
+        "bits": Column({}, "bits", ".3g", False),
+        "MB": Column({}, "MB", ".2f", False),
+        "seconds": Column({}, "seconds", ".0f", False),
+    },
 )
 SPEEDUP = Benchmark(
     name="speed-up",

@@ -52,6 +52,8 @@ def table(benchmark: Benchmark) -> str:
         commits += f", one seed reproduced exactly at {confirmed}"
     lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
     origin = f"{kinds}; seeds {', '.join(map(str, benchmark.seeds))}; commit {commits}; {machines}."
+    if not kept:
+        origin = "not measured yet."
     command = f"`python analysis/run.py {benchmark.name}`"
     return f"{markdown([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
 

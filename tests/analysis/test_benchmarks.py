@@ -17,8 +17,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import run
-from benchmarks import catalog, documents, rows
-from benchmarks.benchmark import TUNING_SEED, Benchmark, Column
+from benchmarks import bandwidth_plot, catalog, documents, rows
+from benchmarks.benchmark import TUNING_SEED, Benchmark, Column, matches
 
 from gossip.errors import DataError
 
@@ -37,9 +37,11 @@ def test_a_document_agrees_with_the_rows(path: Path) -> None:
 def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> None:
     kept = rows.read(table.name)
     for case in table.cases():
-        assert sorted(row.seed for row in table.runs_of(case, kept)) == list(table.seeds), case
+        seeds = sorted(row.seed for row in table.runs_of(case, kept))
+        assert seeds == list(table.seeds) or (table.may_have_gaps and not seeds), case
     assert all(re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in kept)
-    assert table.module in {path.stem for path in rows.files_of(table.code)}
+    for code in {table.code_of(case) for case in table.cases()}:
+        assert table.module in {path.stem for path in rows.files_of(code)}
 
 
 @pytest.mark.slow
@@ -151,3 +153,41 @@ def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
     assert catalog.sooner(row(8, 5, 50), alone) == pytest.approx(4)
     with pytest.raises(ValueError, match="outside"):
         catalog.sooner(row(8, 5, 61), alone)
+
+
+@pytest.mark.parametrize(
+    ("only", "count"),
+    [
+        ("task=text bits=0.025", 10),
+        ("task=text bits=2.5e-2 bits=unlimited split=iid", 10),
+        ("method=alone steps=1200", 2),
+        ("bits=7", 0),
+        ("bits", 0),
+    ],
+)
+def test_cells_are_chosen_by_their_arguments(only: str, count: int) -> None:
+    assert sum(matches(case, only.split()) for case in catalog.BANDWIDTH.cases()) == count
+
+
+def test_a_case_that_measures_less_code_outlasts_other_changes(toy: Benchmark, tmp_path: Path) -> None:
+    (tmp_path / "rival.py").write_text("WIDTH = 2")
+    toy = replace(toy, narrower_code=lambda case: ["rival.py"] if case["best"] == 8 else [])
+    run.measure(toy, toy.cases())
+    (tmp_path / "toy.py").write_text("RANK = 4")
+    rows._code_of.cache_clear()
+    assert toy.stale_cases() == [{"best": 0.25, "rate": 1}]
+
+
+def test_a_table_with_gaps_is_drawn_at_the_bits_really_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("matplotlib")
+    monkeypatch.setattr(rows, "FOLDER", tmp_path)
+    table, origin = catalog.BANDWIDTH, {"tuned": {}, "kind": "simulated", "commit": "", "code": "", "machine": ""}
+    assert documents.table(table).endswith("not measured yet.")
+    case, costs = table.case("text, 0.025: gossip", "IID, MB"), {"bits": 0.04, "MB": 1, "seconds": 30}
+    rows.write(
+        table.name, [rows.Row(case=case, seed=n, figures=costs | {"loss": n / 20}, **origin) for n in table.seeds]
+    )
+    assert "| text, 0.025: gossip | 2.100 (2.050 to 2.150) | 0.04 | 1.00 | 30 |  |  |  |  |" in documents.table(table)
+    first, *others = bandwidth_plot.figure().axes
+    assert first.lines[0].get_xydata().tolist() == [[0.04, 2.1]]
+    assert not any(panel.has_data() for panel in others)

@@ -1,0 +1,162 @@
+"""Does joining pay where the link is the limit? Quality at a budget of bits per parameter and step.
+
+    python analysis/bench/bandwidth.py [--task text convnet] [--split iid non-iid] [--method gossip sparse ...]
+        [--bits 0.025 unlimited] [--steps 1200] [--rate 0.003] [--seed 1 2] [--members 4] [--rule rank=0 ...]
+        [--rival width=4 ...] [--live] [--step-s 0.02] [--json]
+
+Each combination is one run. `python analysis/run.py bandwidth` measures the table of RESULTS.md, which has the method.
+
+    gossip            simulated, on links that carry the budget and the control traffic
+    gossip-streamed   the same with the parameter store of large models; text only
+    alone             one machine, with all data if they are IID, and else with the first member's
+    all-reduce        one model on the batches of all members, charged as float32 on links without a limit
+    local, diloco     local SGD and DiLoCo, in the number of rounds that is nearest to the budget
+    sparse            SparseLoCo, with as many values as the budget allows
+
+With --live, the members of the text task are processes on loopback, whose steps are slowed to --step-s. If `seconds`
+are far above steps times that, the machine is too busy: make steps longer, which keeps the budget.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import _paths  # noqa: F401
+from bandwidth_setting import DELAY_S, Setting, costs
+from baselines import rounds, sparse_loco
+from baselines.packing import FP32, INT2, INT4, SIGNS
+from grid import grid
+from script import ArgumentParser, Option, main_of, report
+
+from gossip.errors import SpecError
+from gossip.rule import Rule
+from gossip.util.overrides import parse_overrides, with_overrides
+
+METHODS = ("gossip", "gossip-streamed", "alone", "all-reduce", "local", "diloco", "sparse")
+USUAL = {"text": {"steps": 1200, "rate": 3e-3}, "convnet": {"steps": 1600, "rate": 0.04}}
+PACKINGS = {1: SIGNS, 2: INT2, 4: INT4}  # by bits for each value
+RIVAL_BITS_MAX = 1.0  # the rivals' budget on links without a limit: more than gossip takes there
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rival:
+    """The settings of a method that trains in rounds."""
+
+    width: int = 2  # bits for each value of local SGD and DiLoCo
+    period: float = 0.0  # SparseLoCo's steps in a round
+    feedback: float = 1.0  # the share of a rounding error that is sent later
+    outer_rate: float = 1.0
+    momentum: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.width not in PACKINGS:
+            raise SpecError(f"width={self.width}: expected one of {', '.join(map(str, PACKINGS))}")
+
+
+def rival_of(setting: Setting) -> Rival:
+    bits = min(setting.bits, RIVAL_BITS_MAX)
+    if setting.method == "sparse":
+        return Rival(period=20 * math.sqrt(0.025 / bits), feedback=sparse_loco.KEPT)
+    return Rival(momentum=0.5 if setting.method == "diloco" else 0.0)
+
+
+def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[str, float]:
+    """Train the members with a rival method, and return its costs.
+
+    "seconds" has the members wait for each round's messages, as they do here. "seconds_overlapped" has them wait for
+    the last round's only: a bound for a variant that hides the others behind its steps.
+    """
+    size, steps, is_sparse = members[0].read().size, setting.steps, setting.method == "sparse"
+    budget, packing = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8, PACKINGS[rival.width]
+    is_statistic = members[0].is_statistic()
+    # Running statistics do not change the steps, so only the last round has to carry them.
+    statistics_bytes = 0 if is_statistic is None else rounds.round_bytes(is_statistic.sum(), len(members), FP32)
+    if is_sparse:
+        count = max(1, round(steps / max(1, rival.period)))
+        packing = sparse_loco.within(size, (budget - statistics_bytes) / count / (len(members) - 1))
+    round_bytes = rounds.round_bytes(size, len(members), packing, is_sparse)
+    if is_sparse:
+        budget = (budget - statistics_bytes) // round_bytes * round_bytes
+    options = {"outer": (rival.outer_rate, rival.momentum), "feedback": rival.feedback, "all_gather": is_sparse}
+    count = rounds.train(members, steps, budget, packing, is_statistic=is_statistic, **options)
+    round_s = round_bytes / setting.upload_bytes_per_s(size) + (1 if is_sparse else 2) * DELAY_S
+    found = costs(size, steps, count * round_bytes + statistics_bytes, steps * setting.step_s + count * round_s)
+    return found | {"seconds_overlapped": steps * setting.step_s + round_s, "rounds": count}
+
+
+def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str, float]:
+    """The quality of the final models, and its costs. rival: fields of `Rival` that replace the chosen ones."""
+    task = importlib.import_module(f"bandwidth_{setting.task}")  # the convnet needs no PyTorch
+    if setting.method.startswith("gossip"):
+        return task.swarm(setting, rule)
+    if setting.method not in ("alone", "all-reduce"):
+        members = [task.Learner(setting, number) for number in range(setting.members)]
+        found = in_rounds(setting, members, with_overrides(rival_of(setting), rival))
+        return members[0].quality() | found  # all end with the same model
+    batches = 1 if setting.method == "alone" else setting.members
+    learner = task.Learner(setting if batches == 1 else setting._replace(split="iid"), 0, batches)
+    for step in range(setting.steps):
+        learner.step(step / setting.steps)
+    size, steps = learner.read().size, setting.steps
+    return learner.quality() | costs(
+        size, steps, steps * rounds.round_bytes(size, batches, FP32), steps * setting.step_s
+    )
+
+
+def budget_of(bits: float | str) -> float:
+    return math.inf if bits == "unlimited" else float(bits)
+
+
+def figures(bits: float | str = "unlimited", **fields: Any) -> dict[str, float]:
+    """One run of the benchmark. fields: of `Setting`."""
+    return measure(Setting(bits=budget_of(bits), **fields), Rule(), {})
+
+
+def main() -> None:
+    parser = ArgumentParser(
+        __doc__,
+        task=Option(["text"], choices=list(USUAL)),
+        split=Option(["iid"], "for text: mixed texts, or one for each member", choices=["iid", "non-iid"]),
+        method=Option(["gossip"], choices=METHODS),
+        bits=Option([0.025], "for each parameter and step, or unlimited", type=budget_of),
+        steps=Option([None], "of each member [1200, or 1600 for the convnet]", type=int),
+        rate=Option([None], "the learning rate [0.003, or 0.04 for the convnet]", type=float),
+        seed=[1],
+        members=[4],
+        rule=Option([], "fields of gossip.rule.Rule", action="extend", metavar="NAME=VALUE"),
+        rival=Option([], "width, period, feedback, outer_rate, momentum", action="extend", metavar="NAME=VALUE"),
+        live=False,
+        step_s=0.02,
+        json=False,
+    )
+    given = parser.parse_args()
+    for name, least in (("bits", 0), ("steps", 0), ("rate", 0), ("members", 1), ("seed", -1)):
+        if wrong := [value for value in getattr(given, name) if value is not None and not value > least]:
+            parser.error(f"--{name} {wrong[0]}: expected a number above {least}")
+    if not given.step_s > 0:
+        parser.error(f"--step-s {given.step_s}: expected a number above 0")
+    if "convnet" in given.task and (given.live or "gossip-streamed" in given.method):
+        parser.error("--task convnet: expected text, since only that has --live and gossip-streamed")
+    if given.live and not all(method.startswith("gossip") for method in given.method):
+        parser.error("--live: expected the method gossip or gossip-streamed")
+    rule, rival = with_overrides(Rule(), parse_overrides(given.rule)), parse_overrides(given.rival)
+
+    def run(**fields: Any) -> dict[str, Any]:
+        usual = {name: value for name, value in USUAL[fields["task"]].items() if fields[name] is None}
+        setting, began = Setting(step_s=given.step_s, **fields | usual), time.process_time()
+        if given.live:
+            found = importlib.import_module("bandwidth_text").live_swarm(setting, rule)
+        else:
+            found = measure(setting, rule, rival) | {"cpu_s": time.process_time() - began}
+        return usual | {{"bits": "bits_sent", "steps": "steps_made"}.get(k, k): v for k, v in found.items()}
+
+    report(grid(run, **{name: getattr(given, name) for name in Setting._fields if name != "step_s"}), given.json)
+
+
+if __name__ == "__main__":
+    main_of(main)

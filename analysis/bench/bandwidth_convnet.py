@@ -1,0 +1,64 @@
+"""The convnet task of bandwidth.py: the network of non_iid.py on CIFAR-10, with the built-in trainer and SGD."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+import non_iid_built_in
+import numpy as np
+from bandwidth_setting import DELAY_S, Setting, costs
+from msgspec.structs import replace
+from non_iid_tasks import BATCH, Row
+from simulated import mean_sent, simulate
+from workloads import dataset_of
+
+from gossip.mixing.config import PolicyConfig
+from gossip.rule import Rule
+from gossip.sim.conditions import Conditions
+from gossip.sim.tuning import Tuning
+from gossip.spec import Experiment
+
+DATA = "cifar10-jpg"
+PARTITIONS = {"iid": "iid", "non-iid": "dirichlet(0.1)"}
+
+
+def _row_of(setting: Setting) -> Row:
+    factor = setting.rate / non_iid_built_in.RATES["sgd"]
+    return Row("built-in", DATA, "iid", "batch", setting.steps, setting.seed, factor)
+
+
+def _experiment_of(setting: Setting) -> Experiment:
+    usual = non_iid_built_in.experiment_of(_row_of(setting))
+    data = replace(usual.data, shards=setting.members, partition=PARTITIONS[setting.split])
+    return replace(usual, data=data, train=replace(usual.train, samples=setting.steps * setting.members * BATCH))
+
+
+class Learner(non_iid_built_in.Learner):
+    """batches: so many members' batches make one step. One machine with IID data has all samples."""
+
+    def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
+        labels = dataset_of(DATA).train_labels
+        has_all = setting.split == "iid" and setting.method in ("alone", "all-reduce")
+        shard = np.arange(len(labels)) if has_all else _experiment_of(setting).indices_of(number, labels)
+        super().__init__(_row_of(setting), number, shard, batches * BATCH)
+
+    def quality(self) -> dict[str, float]:
+        return {"accuracy": 100 * self.accuracy()}
+
+
+def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+    """The figures of simulated members."""
+    parameters = Learner(setting, 0).read().size
+    result = simulate(
+        _experiment_of(setting),
+        nodes=setting.members,
+        seed=setting.seed,
+        conditions=Conditions(upload_bytes_per_s=setting.upload_bytes_per_s(parameters), delay_s=DELAY_S),
+        step_s=setting.step_s,
+        together=True,
+        tuning=Tuning(policy=PolicyConfig(rule=rule)),
+    )
+    steps = fmean(node["steps"] for node in result["nodes"])
+    return {"accuracy": 100 * result["accuracy_mean"]} | costs(
+        parameters, steps, mean_sent(result), result["virtual_s"]
+    )
