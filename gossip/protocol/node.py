@@ -90,6 +90,7 @@ class Node:
             settings.target_accuracy,
             settings.plateau,
             settings.early_stop_after_s,
+            counts_steps=settings.has_own_optimizer,
         )
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
         self.shared = SharedSamples(settings.shared, settings.incarnation, settings.is_private)

@@ -92,6 +92,7 @@ def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Pa
     picture = Path(run.result["picture"]).read_text(encoding="utf-8")
     assert "steps/s" in str(last) and "steps made by the whole swarm" in picture
     assert "samples" not in "".join([*map(str, shown), picture]) and run.result["samples"] >= 60
+    assert "all 60 steps have been made" in (run.folder / "events.jsonl").read_text(encoding="utf-8")
 
 
 def test_deviations_count_steps(tmp_path: Path) -> None:

@@ -32,8 +32,10 @@ class RunProgress:
         target_accuracy: float = 0.0,
         plateau: int = 0,
         early_stop_after_s: float = math.inf,
+        counts_steps: bool = False,
     ) -> None:
         self._membership = membership
+        self._done = "steps have been made" if counts_steps else "samples have been trained on"
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
         self.clock = SwarmClock(membership)
@@ -209,7 +211,7 @@ class RunProgress:
             self._end = ""
         elif not self._end or not self.clock.has_begun:
             if self.clock.has_reached(self.samples_total):
-                self._end = f"all {self.samples_total:,} samples have been trained on"
+                self._end = f"all {self.samples_total:,} {self._done}"
             elif self.clock.run_s >= self._time_s:
                 self._end = f"its time limit of {self._time_s:g} s has passed"
             elif self.is_cooling_down and self.fraction >= 1.0:
