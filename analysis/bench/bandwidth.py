@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import _paths  # noqa: F401
-from bandwidth_setting import DELAY_S, Setting, costs
+from bandwidth_setting import DELAY_S, Setting
 from baselines import rounds, sparse_loco
 from baselines.packing import FP32, INT2, INT4, SIGNS
 from grid import grid
@@ -40,6 +40,7 @@ from gossip.util.overrides import parse_overrides, with_overrides
 METHODS = ("gossip", "gossip-streamed", "alone", "all-reduce", "local", "diloco", "sparse")
 USUAL = {"text": {"steps": 1200, "rate": 3e-3}, "convnet": {"steps": 1600, "rate": 0.04}}
 PACKINGS = {1: SIGNS, 2: INT2, 4: INT4}  # by bits for each value
+SPARSE_PERIODS = {"text": 20, "convnet": 45}  # steps in a round, at 0.025 bits
 RIVAL_BITS_MAX = 1.0  # the rivals' budget on links without a limit: more than gossip takes there
 
 
@@ -59,10 +60,19 @@ class Rival:
 
 
 def rival_of(setting: Setting) -> Rival:
+    """Chosen from single runs on seed 1 with non-IID data, at 0.025 bits. Other budgets are extrapolated.
+
+    loss on text, and accuracy of the convnet
+    local SGD    2 bits: 2.177, 50.6 %.  Signs: 2.172, 49.7 %.
+    DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  0.7 and 0.8: 46.8 %.
+    SparseLoCo   20 steps a round: 49.7 %, and 46.6 % with feedback 1.  At twice the rate 50.4 %; 45 steps 52.4 %.
+    """
     bits = min(setting.bits, RIVAL_BITS_MAX)
-    if setting.method == "sparse":
-        return Rival(period=20 * math.sqrt(0.025 / bits), feedback=sparse_loco.KEPT)
-    return Rival(momentum=0.5 if setting.method == "diloco" else 0.0)
+    if setting.method == "sparse":  # a larger budget goes equally into more rounds and more values
+        return Rival(period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.KEPT)
+    if setting.method == "diloco":  # fewer than five rounds leave no time to correct an overshoot
+        return Rival(momentum=0.5 if bits * setting.steps >= 15 else 0.25)
+    return Rival()
 
 
 def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[str, float]:
@@ -85,7 +95,7 @@ def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[st
     options = {"outer": (rival.outer_rate, rival.momentum), "feedback": rival.feedback, "all_gather": is_sparse}
     count = rounds.train(members, steps, budget, packing, is_statistic=is_statistic, **options)
     round_s = round_bytes / setting.upload_bytes_per_s(size) + (1 if is_sparse else 2) * DELAY_S
-    found = costs(size, steps, count * round_bytes + statistics_bytes, steps * setting.step_s + count * round_s)
+    found = setting.costs(size, steps, count * round_bytes + statistics_bytes, steps * setting.step_s + count * round_s)
     return found | {"seconds_overlapped": steps * setting.step_s + round_s, "rounds": count}
 
 
@@ -103,7 +113,7 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
     for step in range(setting.steps):
         learner.step(step / setting.steps)
     size, steps = learner.read().size, setting.steps
-    return learner.quality() | costs(
+    return learner.quality() | setting.costs(
         size, steps, steps * rounds.round_bytes(size, batches, FP32), steps * setting.step_s
     )
 
@@ -153,7 +163,7 @@ def main() -> None:
             found = importlib.import_module("bandwidth_text").live_swarm(setting, rule)
         else:
             found = measure(setting, rule, rival) | {"cpu_s": time.process_time() - began}
-        return usual | {{"bits": "bits_sent", "steps": "steps_made"}.get(k, k): v for k, v in found.items()}
+        return usual | {"bits_sent" if name == "bits" else name: value for name, value in found.items()}
 
     report(grid(run, **{name: getattr(given, name) for name in Setting._fields if name != "step_s"}), given.json)
 

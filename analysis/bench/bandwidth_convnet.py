@@ -6,7 +6,7 @@ from statistics import fmean
 
 import non_iid_built_in
 import numpy as np
-from bandwidth_setting import DELAY_S, Setting, costs
+from bandwidth_setting import DELAY_S, Setting
 from msgspec.structs import replace
 from non_iid_tasks import BATCH, Row
 from simulated import mean_sent, simulate
@@ -59,6 +59,6 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         tuning=Tuning(policy=PolicyConfig(rule=rule)),
     )
     steps = fmean(node["steps"] for node in result["nodes"])
-    return {"accuracy": 100 * result["accuracy_mean"]} | costs(
+    return {"accuracy": 100 * result["accuracy_mean"]} | setting.costs(
         parameters, steps, mean_sent(result), result["virtual_s"]
     )

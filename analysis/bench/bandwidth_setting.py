@@ -25,7 +25,10 @@ class Setting(NamedTuple):
     def upload_bytes_per_s(self, parameters: int) -> float:
         return self.bits * parameters / 8 / self.step_s + CONTROL_BYTES_PER_S
 
+    def costs(self, parameters: int, steps_made: float, sent: float, seconds: float) -> dict[str, float]:
+        """The figures of a run beside its quality. steps_made, sent: of a member.
 
-def costs(parameters: int, steps: float, sent: float, seconds: float) -> dict[str, float]:
-    """The figures of a run beside its quality. steps, sent: what a member has really made, and its bytes."""
-    return {"bits": 8 * sent / parameters / steps, "MB": sent / 1e6, "seconds": seconds, "steps": steps}
+        Bits are for the planned steps. Members that learn late of the run's end make more, at almost no learning rate.
+        """
+        bits = 8 * sent / parameters / self.steps
+        return {"bits": bits, "MB": sent / 1e6, "seconds": seconds, "steps_made": steps_made}

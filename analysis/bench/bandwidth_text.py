@@ -17,7 +17,7 @@ from typing import Any
 from unittest import mock
 
 import torch
-from bandwidth_setting import DELAY_S, Setting, costs
+from bandwidth_setting import DELAY_S, Setting
 from baselines.task import Vector
 from grid import scratch
 from non_iid_torch import live
@@ -160,7 +160,7 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
             delay_s=DELAY_S,
         )
     loss, steps = fmean(each.loss() for each in learners.values()), fmean(each.steps for each in learners.values())
-    return {"loss": loss} | costs(_parameters(), steps, mean_sent(run.result), run.result["virtual_s"])
+    return {"loss": loss} | setting.costs(_parameters(), steps, mean_sent(run.result), run.result["virtual_s"])
 
 
 class LiveLearner(Learner):
@@ -196,4 +196,4 @@ def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         make, finish = partial(LiveLearner, setting), partial(LiveLearner.finish, folder=folder)
         losses, sent = live(setting.members, make, finish, **options)
         steps, seconds = zip(*(json.loads(path.read_text()) for path in folder.glob("*.json")), strict=True)
-    return {"loss": fmean(losses)} | costs(_parameters(), fmean(steps), fmean(sent), max(seconds))
+    return {"loss": fmean(losses)} | setting.costs(_parameters(), fmean(steps), fmean(sent), max(seconds))

@@ -43,7 +43,7 @@ ON_A_BUDGET = {
     "sparse": "SparseLoCo",
 }
 TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(ON_A_BUDGET, 3e-3)
-CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.04}
+CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.08}
 
 
 def change(row: Row, kept: Sequence[Row]) -> float:
