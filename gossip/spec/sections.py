@@ -95,7 +95,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     optimizer: The optimizer of each node's local steps.
     learning_rate: The peak learning rate, between a linear warm-up and a cosine decay over the swarm's progress.
     scaling: Whether more members raise the learning rate, so that the swarm finishes sooner.
-    momentum: The momentum coefficient of `sgd`, `nesterov` and `muon`.
+    momentum: The momentum coefficient of `sgd`, `nesterov`, `deflated` and `muon`.
     weight_decay: How strongly each step pulls the weights towards zero.
     clip: Gradient clipping: a longer gradient is scaled down to this norm.
     label_smoothing: Softens the targets of the loss, against overconfidence.
@@ -132,8 +132,8 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         Meta(description='a whole number from 1 to 65536, or "auto"'),
     ] = 32
     optimizer: Annotated[
-        Literal["sgd", "nesterov", "muon", "adamw"],
-        Meta(description='"sgd", "nesterov", "muon" or "adamw" (which wants a learning_rate of about 0.001)'),
+        Literal["sgd", "nesterov", "deflated", "muon", "adamw"],
+        Meta(description='"sgd", "nesterov", "deflated", "muon" or "adamw" (which wants a learning_rate near 0.001)'),
     ] = "sgd"
     learning_rate: Annotated[float, Meta(gt=0, le=100, description="a number above 0, at most 100")] = 0.1
     scaling: Annotated[

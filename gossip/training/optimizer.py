@@ -1,4 +1,4 @@
-"""Optimizers as chains of small links, each with its own state: clipping, SGD with momentum, Muon, AdamW.
+"""Optimizers as chains of small links, each with its own state: deflation, clipping, SGD, Muon, AdamW.
 
 A link is a pair (init, update). A chain calls its links in turn on the same step. Their state arrays have names, which
 are also the names in a checkpoint. The arithmetic is in gossip.kernels.
@@ -23,9 +23,10 @@ from gossip.kernels import optimizer as kernels
 from gossip.mixing.second_moments import SecondMoments, least
 from gossip.models.layout import Slot
 from gossip.spec.sections import TrainSpec
+from gossip.training.deflation import Deflation
 
 Vector = NDArray[np.float32]
-State = dict[str, Vector]  # by name, each as long as x
+State = dict[str, Vector]  # by name; but for deflation's, each is as long as x
 
 BETAS, EPSILON = (0.9, 0.999), 1e-8  # of Adam, as in its paper
 MUON_SIDE_MAX = 512  # the shorter side of a matrix; the cost grows with its cube, and is 0.2 s a step here
@@ -72,6 +73,16 @@ def chain(*links: Link) -> Link:
             link.update(step, state)
 
     return Link(init, update)
+
+
+def deflate(matrices: Sequence[Slot]) -> Link:
+    """Shorten the gradient of these weights along their steepest directions. Its state is that of `Deflation`."""
+    deflation = Deflation(matrices)
+
+    def update(step: Step, state: State) -> None:
+        deflation.apply(step.gradient, state, step.number, step.meanwhile)
+
+    return Link(lambda length: deflation.init(), update)
 
 
 def clip(longest: float) -> Link:
@@ -149,13 +160,13 @@ def zeros(length: int) -> Vector:
 
 
 def chain_of(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Link:
-    """The optimizer that the spec asks for. matrices: the weights that Muon updates."""
+    """The optimizer that the spec asks for, but for deflation. matrices: the weights that Muon updates."""
     links = [clip(spec.clip)] if spec.clip else []
     if spec.optimizer == "adamw":
         return chain(*links, adamw(spec.weight_decay))
     if matrices:
         links.append(muon(spec.momentum, spec.weight_decay, matrices))
-    return chain(*links, sgd(spec.momentum, spec.weight_decay, is_nesterov=spec.optimizer != "sgd"))
+    return chain(*links, sgd(spec.momentum, spec.weight_decay, is_nesterov=spec.optimizer in ("nesterov", "muon")))
 
 
 def without(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[np.void]:
@@ -187,21 +198,38 @@ def parts_of(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
 class Optimizer:
     """An optimizer and its state, for one x.
 
-    arrays: the state, by name. updates: steps since the arrays were all 0. A checkpoint keeps both.
+    arrays: the state that is as long as x, by name. local_arrays: the rest, which exchanges never touch.
+    updates: steps since the arrays were all 0. A checkpoint keeps all three.
     """
 
     def __init__(self, spec: TrainSpec, segments: NDArray[np.void], length: int, hidden: Sequence[Slot] = ()) -> None:
-        """length: of x and gradient, padding included. hidden: the model's `hidden_weights`, for Muon."""
+        """length: of x and gradient, padding included. hidden: the model's `hidden_weights`, for Muon and deflation."""
         matrices = [each for each in hidden if spec.optimizer == "muon" and min(_sides(each)) <= MUON_SIDE_MAX]
         self._chain = chain_of(spec, matrices)
         self._segments, self._parts = segments, parts_of(without(segments, matrices))
-        self.arrays = self._chain.init(length)
+        self._preconditioner = deflate(hidden) if spec.optimizer == "deflated" and hidden else chain()
+        self.arrays, self.local_arrays = self._chain.init(length), self._preconditioner.init(length)
         self.updates = 0
 
-    def step(self, x: Vector, gradient: Vector, rate: float, meanwhile: Callable[[], None] = lambda: None) -> None:
-        """Update x in place; gradient may change too. meanwhile: called now and then in a long step; may change x."""
+    def step(
+        self,
+        x: Vector,
+        gradient: Vector,
+        rate: float,
+        meanwhile: Callable[[], None] = lambda: None,
+        loss: float = 0.0,
+        share_min: float = 1.0,
+    ) -> None:
+        """Update x in place; gradient may change too.
+
+        meanwhile: called now and then in a long step; may change x. loss, share_min: as for `damp`. Damping and
+        clipping limit the step, so they measure the gradient after deflation.
+        """
         self.updates += 1
         step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
+        self._preconditioner.update(step, self.local_arrays)
+        if share_min < 1.0:
+            self.damp(gradient, loss, rate, share_min)
         self._chain.update(step, self.arrays)
 
     def damp(self, gradient: Vector, loss: float, rate: float, share_min: float) -> None:

@@ -249,9 +249,8 @@ class Trainer:
         if math.isfinite(loss):
             # Steps at both ends of the schedule are meant to be tiny.
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
-            if self.rate_scale > 1.0:  # averaging removes noise, but does not help against a steep loss
-                self.optimizer.damp(self.gradient, loss, rate, 1 / self.rate_scale)
-            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile)
+            # A scaled rate is damped: averaging removes noise, but does not help against a steep loss.
+            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile, loss, 1 / max(1.0, self.rate_scale))
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
                 self.health.on_dead(self.model.dead_shares())
@@ -414,7 +413,7 @@ class Trainer:
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """A copy of everything a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
-        arrays = self.replica.arrays()
+        arrays = self._arrays()
         copies = into.arrays if into is not None else {name: np.empty_like(array) for name, array in arrays.items()}
         for name, array in arrays.items():
             np.copyto(copies[name], array)
@@ -422,14 +421,14 @@ class Trainer:
 
     def state_in_place(self) -> TrainerState:
         """The same without copying: later steps and exchanges change the arrays, block by block."""
-        return TrainerState(self.replica.arrays(), self._counters())
+        return TrainerState(self._arrays(), self._counters())
 
     def restore(self, state: TrainerState) -> None:
         """Continue where `state` was taken, with the samples in the same order. Raises DataError if it does not fit.
 
         With an automatic batch size the last one is used until the machine's speed has been measured again.
         """
-        arrays, counters = self.replica.arrays(), state.counters
+        arrays, counters = self._arrays(), state.counters
         for name, array in arrays.items():
             found = state.arrays.get(name)
             if found is None or found.shape != array.shape or found.dtype != array.dtype:
@@ -454,6 +453,9 @@ class Trainer:
             raise DataError(f"the state is of another version ({error!r})") from error
         for name, array in arrays.items():
             np.copyto(array, state.arrays[name])
+
+    def _arrays(self) -> dict[str, NDArray[Any]]:
+        return self.replica.arrays() | self.optimizer.local_arrays
 
     def _counters(self) -> dict[str, Any]:
         return {

@@ -184,7 +184,9 @@ def test_what_an_optimizer_cannot_do_is_refused(tmp_path: Path) -> None:
     assert load(written(tmp_path, adamw)).train.shared_momentum == 0.0
     with pytest.raises(SpecError, match=r"train\.momentum = 0\.0: expected a number above 0 with nesterov"):
         load(written(tmp_path, SMALL + '[train]\noptimizer = "nesterov"\nmomentum = 0\n'))
-    with pytest.raises(SpecError, match=r"train\.optimizer = 'adam': expected .sgd., .nesterov., .muon. or .adamw."):
+    with pytest.raises(
+        SpecError, match=r"train\.optimizer = 'adam': expected .sgd., .nesterov., .deflated., .muon. or"
+    ):
         load(written(tmp_path, SMALL + '[train]\noptimizer = "adam"\n'))
 
 

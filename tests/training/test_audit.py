@@ -21,13 +21,12 @@ from gossip.training.work_log import WorkLog
 KEY, OTHER_KEY = b"\x01" * 32, b"\x02" * 32
 STEPS, BATCH, NUMBER = 2_400, 16, 5
 AUDITS = 20  # within which a cheater is caught
-EXPERIMENT = from_table(
-    {
-        "data": {"recipe": "glyphs", "shards": 2},
-        "model": {"layers": ["dense 64", "relu", "dense classes"]},
-        "train": {"batch": BATCH, "learning_rate": 0.01, "warmup": 0.0, "augment": ["crop 1"]},
-    }
-)
+TABLE = {
+    "data": {"recipe": "glyphs", "shards": 2},
+    "model": {"layers": ["dense 64", "relu", "dense classes"]},
+    "train": {"batch": BATCH, "learning_rate": 0.01, "warmup": 0.0, "augment": ["crop 1"]},
+}
+EXPERIMENT = from_table(TABLE)
 
 
 def a_judge(**changes: Any) -> Judge:
@@ -69,6 +68,20 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     found = judged(judge, decode_work(body, judge.parameters, NUMBER))
     assert found.found == "sound", found
     assert found.figures["gradient_cosine"] > 0.9999 and found.figures["loss_correlation"] > 0.5
+
+
+def test_work_with_deflation_is_sound() -> None:
+    """The judge lacks the member's directions, so the gradient that is shown must be the plain one."""
+    experiment = from_table(TABLE, {"train.optimizer": "deflated"})
+    dataset, model = load_dataset(experiment.recipe), model_of(experiment)
+    indices, order = experiment.indices_of(0, dataset.train_labels), int.from_bytes(KEY[:4], "big")
+    trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
+    for _ in range(STEPS):
+        trainer.step()
+    work = trainer.show_work(NUMBER)
+    assert isinstance(work, Work)
+    found = judged(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
+    assert found.found == "sound" and found.figures["gradient_cosine"] > 0.9999, found
 
 
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:

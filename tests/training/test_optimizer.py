@@ -103,7 +103,7 @@ def a_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settings:
     return trainer
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "muon", "adamw"])
+@pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "deflated", "muon", "adamw"])
 def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: str) -> None:
     """Moments and their count come back by name; without the count Adam's correction would begin again."""
     trainer = a_trainer(glyphs, optimizer, clip=0.5)

@@ -1,0 +1,107 @@
+"""Deflation: a preconditioner that shortens the gradient of each weight matrix along its few steepest directions.
+
+A layer's inputs vary far more along some directions than along others. The loss is steep along these, so they limit the
+learning rate of all. For the gradient G of a matrix, with a row for each output, deflation computes
+
+    G -= REMOVED * G Q^T Q
+
+where the rows of Q are the leading eigenvectors of a moving average of G^T G, tracked by subspace iteration. It is a
+simple relative of the online natural gradient of Povey et al. 2015 (arXiv 1410.7455).
+
+Q is each node's own, and is never sent. It is learnt from the next gradients wherever it is 0, as on a newcomer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.kernels import low_rank as kernels
+from gossip.models.layout import Slot
+
+Vector = NDArray[np.float32]
+
+# Directions of a matrix, but at most half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
+RANK = 8
+REMOVED = 0.9  # of the gradient along them; with all of it removed, nothing would be learnt there
+TRACK_EVERY_STEPS = 4  # an iteration costs as much as deflating, and the directions change slowly
+TRACK_FIRST_STEPS = 8  # these all iterate, because the directions begin at random
+MEMORY = 0.8  # of the moving average, from one iteration to the next
+BAND = 1 << 20  # parameters between two calls of `meanwhile`: some milliseconds, as for the optimizer's parts
+
+
+class _Band(NamedTuple):
+    """Some rows of one matrix. shape: int64[1, 4], as gossip.kernels.low_rank takes it. span: of the matrix's Q."""
+
+    shape: NDArray[np.int64]
+    span: slice
+    projections: Vector
+
+
+class Deflation:
+    """The deflation of some matrices in a flat vector. Its time is proportional to their size."""
+
+    def __init__(self, matrices: Sequence[Slot]) -> None:
+        """matrices: with a row for each output. Those with a single row or column are left alone."""
+        sides = [(each.start, each.shape[0], math.prod(each.shape[1:])) for each in matrices]
+        shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in sides]
+        self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
+        self._bands = list(_bands_of(self._shapes))
+        self._is_long = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND
+        self._random = np.random.default_rng(0).standard_normal(self._shapes[:, 2] @ self._shapes[:, 3], np.float32)
+        kernels.orthonormalise(self._shapes, self._random)
+
+    def init(self) -> dict[str, Vector]:
+        """The state, all 0: each matrix's Q, [rank, columns], one after another, and likewise the sum of Q G^T G."""
+        return {name: np.zeros_like(self._random) for name in ("directions", "direction_sums")}
+
+    def apply(self, gradient: Vector, state: dict[str, Vector], number: int, meanwhile: Callable[[], None]) -> None:
+        """Deflate a gradient in place.
+
+        Args:
+            gradient: float32[>= dim]. Only the matrices change.
+            state: What `init` has returned. It is updated, and stays finite whatever the gradient is.
+            number: Of the step, from 1.
+            meanwhile: Called now and then if the matrices are large.
+        """
+        directions = state["directions"]
+        if number <= TRACK_FIRST_STEPS or number % TRACK_EVERY_STEPS == 0:
+            self._track(gradient, directions, state["direction_sums"], meanwhile)
+        for shape, span, projections in self._by_bands(meanwhile):
+            kernels.project(shape, gradient, directions[span], projections)
+            projections *= np.float32(-REMOVED)
+            kernels.add_product(shape, gradient, directions[span], projections)
+
+    def _track(self, gradient: Vector, directions: Vector, sums: Vector, meanwhile: Callable[[], None]) -> None:
+        # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
+        probes = np.where(directions == 0, self._random, directions)
+        found = np.float32(MEMORY) * sums
+        with np.errstate(over="ignore", invalid="ignore"):
+            for shape, span, _ in self._by_bands(meanwhile):
+                found[span] += kernels.power_step(shape, gradient, probes[span])
+        if np.isfinite(found).all():
+            sums[:] = found
+            kernels.orthonormalise(self._shapes, found)
+            directions[:] = found
+
+    def _by_bands(self, meanwhile: Callable[[], None]) -> Iterator[_Band]:
+        for band in self._bands:
+            if self._is_long:
+                meanwhile()
+            yield band
+
+
+def _bands_of(shapes: NDArray[np.int64]) -> Iterator[_Band]:
+    """Each matrix in bands of at most BAND parameters, or of one row."""
+    at = 0
+    for start, rows, columns, rank in shapes.tolist():
+        span, height = slice(at, at + rank * columns), max(1, BAND // columns)
+        for first in range(0, rows, height):
+            count = min(height, rows - first)
+            shape = np.array([(start + first * columns, count, columns, rank)], np.int64)
+            yield _Band(shape, span, np.zeros(rank * count, np.float32))
+        at = span.stop

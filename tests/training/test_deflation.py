@@ -1,0 +1,148 @@
+"""Deflation: against a twin in float64, which parameters it takes, and gradients that could spoil its directions."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.data.recipes import find_recipe
+from gossip.data.store import load_dataset
+from gossip.kernels.optimizer import SEGMENT, TRAINED
+from gossip.models.layout import Slot
+from gossip.spec import from_table
+from gossip.spec.sections import TrainSpec
+from gossip.training import deflation
+from gossip.training.building import lone_trainer
+from gossip.training.deflation import Deflation
+from gossip.training.optimizer import Optimizer
+from gossip.training.trainer import Trainer
+from tests.training.downloading import download
+
+ROWS, COLUMNS = 20, 30
+MATRIX = Slot(0, (ROWS, COLUMNS))
+SEGMENTS = np.array([(0, MATRIX.end + ROWS, TRAINED)], SEGMENT)  # weights and biases
+
+
+def deflated(gradients: np.ndarray, *matrices: Slot) -> np.ndarray:
+    """The gradients of successive steps, [steps, length], after deflation."""
+    link, found = Deflation(matrices), gradients.astype(np.float32)
+    state = link.init()
+    for number, gradient in enumerate(found, 1):
+        link.apply(gradient, state, number, lambda: None)
+        assert all(np.isfinite(array).all() for array in state.values())
+    return found
+
+
+def noise(steps: int, length: int = MATRIX.end) -> np.ndarray:
+    return np.random.default_rng(1).standard_normal((steps, length), np.float32)
+
+
+def twin(gradients: np.ndarray, rank: int) -> np.ndarray:
+    """gradients: float64[steps, rows, columns]."""
+    start = np.random.default_rng(0).standard_normal((rank, gradients.shape[2]), np.float32)
+    q, total, found = np.linalg.qr(start.T.astype(np.float64))[0].T, 0.0, []
+    q *= np.sign(np.sum(q * start, axis=1, keepdims=True))
+    for number, gradient in enumerate(gradients, 1):
+        if number <= 8 or number % 4 == 0:
+            total = 0.8 * total + q @ gradient.T @ gradient
+            basis, triangle = np.linalg.qr(total.T)
+            q = (basis * np.sign(np.diag(triangle))).T
+        found.append(gradient - 0.9 * gradient @ q.T @ q)
+    return np.array(found)
+
+
+@pytest.mark.parametrize(("shape", "rank"), [((20, 30), 8), ((6, 5, 5, 3), 3), ((2, 40), 1), ((40, 3), 1)], ids=str)
+def test_it_agrees_with_its_twin_and_leaves_the_rest_alone(shape: tuple[int, ...], rank: int) -> None:
+    slot = Slot(7, shape)
+    given = noise(20, slot.end + 5)
+    found, inside = deflated(given, slot), np.s_[:, slot.start : slot.end]
+    expected = given.astype(np.float64)
+    expected[inside] = twin(expected[inside].reshape(20, shape[0], -1), rank).reshape(20, -1)
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (1, 9), (9, 1)], ids=str)
+def test_a_single_row_or_column_is_left_alone(shape: tuple[int, int]) -> None:
+    assert np.array_equal(deflated(noise(3), Slot(0, shape)), noise(3))
+
+
+@pytest.mark.parametrize("first", [0.0, 1.0, 1e-30, 1e12, 1e30, np.inf, np.nan])
+def test_steep_directions_are_found_whatever_came_first(first: float) -> None:
+    """A constant gradient has rank 1 at most, so it leaves the other directions at 0."""
+    scales = np.where(np.arange(COLUMNS) < deflation.RANK, 30.0, 1.0)
+    given = noise(1200).reshape(-1, ROWS, COLUMNS) * scales
+    given[:10] = first
+    found = deflated(given.reshape(len(given), -1), MATRIX).reshape(given.shape)
+    kept = np.linalg.norm(found[-20:], axis=(0, 1)) / np.linalg.norm(given[-20:], axis=(0, 1))
+    np.testing.assert_allclose(kept, np.where(scales > 1, 0.1, 1.0), atol=0.05)
+
+
+def test_large_matrices_give_way_between_bands_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    matrices, turns = [MATRIX, Slot(MATRIX.end, (4, 250))], []
+    given = noise(10, matrices[-1].end)
+    whole = deflated(given, *matrices)
+    monkeypatch.setattr(deflation, "BAND", 7 * COLUMNS)
+    np.testing.assert_allclose(deflated(given, *matrices), whole, atol=1e-4)
+    link = Deflation(matrices)
+    link.apply(given[0], link.init(), 9, lambda: turns.append(1))
+    assert len(turns) == 3 + 4
+
+
+def test_the_state_of_a_large_matrix_is_a_few_of_its_rows() -> None:
+    state = Deflation([Slot(0, (10_000, 10_000))]).init()
+    assert sum(array.size for array in state.values()) == 2 * deflation.RANK * 10_000
+
+
+@pytest.mark.parametrize(("clip", "share_min"), [(0.0, 1.0), (0.5, 1.0), (0.0, 0.01), (0.5, 0.25)])
+def test_damping_clipping_and_sgd_get_the_deflated_gradient(clip: float, share_min: float) -> None:
+    given = noise(6, MATRIX.end + ROWS)
+    ends = []
+    for name, gradients in (("sgd", deflated(given, MATRIX)), ("deflated", given)):
+        x = np.ones(given.shape[1], np.float32)
+        optimizer = Optimizer(TrainSpec(optimizer=name, clip=clip, weight_decay=0.01), SEGMENTS, x.size, [MATRIX])
+        for gradient in gradients:
+            optimizer.step(x, gradient, 0.1, loss=2.0, share_min=share_min)
+        ends.append(x)
+    assert np.array_equal(*ends)
+
+
+def a_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
+    layers = ["dense 16", "relu", "dense 16", "relu", "dense classes"]
+    train = {"optimizer": optimizer, "learning_rate": 0.02, "warmup": 0.0}
+    table = {"name": "small", "data": {"recipe": "glyphs"}, "model": {"layers": layers} | model, "train": train}
+    trainer = lone_trainer(from_table(table), load_dataset(find_recipe("glyphs")), np.arange(500))
+    trainer.begin(0)
+    return trainer
+
+
+def test_a_model_without_hidden_layers_follows_sgd() -> None:
+    ours, plain = (a_trainer(name, layers=["dense classes"]) for name in ("deflated", "sgd"))
+    assert [ours.step() for _ in range(5)] == [plain.step() for _ in range(5)]
+    assert ours.state().arrays.keys() == plain.state().arrays.keys()
+
+
+def test_frozen_layers_have_no_directions_and_do_not_move() -> None:
+    trainer = a_trainer(freeze=["0.*"])
+    frozen = slice(0, trainer.model.layout["0.dense.bias"].end)
+    before = trainer.x.copy()
+    trainer.step()
+    assert trainer.optimizer.local_arrays["directions"].size == deflation.RANK * 16
+    assert np.array_equal(trainer.x[frozen], before[frozen]) and not np.array_equal(trainer.x, before)
+
+
+def test_a_newcomer_gets_the_momentum_and_finds_its_own_directions() -> None:
+    donor, newcomer = a_trainer(), a_trainer()
+    for _ in range(10):
+        donor.step()
+    download(newcomer, donor)
+    newcomer.accept_download()
+    assert newcomer.store.shares_momentum and newcomer.optimizer.arrays["momentum"].any()
+    assert np.isfinite(newcomer.step()) and newcomer.optimizer.local_arrays["directions"].any()
+
+
+def test_resetting_the_momentum_of_blocks_keeps_the_directions() -> None:
+    trainer = a_trainer()
+    trainer.step()
+    before = trainer.optimizer.local_arrays["directions"].copy()
+    trainer.store.reset_optimizer(range(trainer.store.blocks))
+    assert np.array_equal(trainer.optimizer.local_arrays["directions"], before)
