@@ -12,7 +12,7 @@ from simulated import mean_sent, simulate
 from workloads import dataset_of
 
 from gossip.mixing.config import PolicyConfig
-from gossip.models.interface import segments_of
+from gossip.models.interface import hidden_weights_of, segments_of
 from gossip.rule import Rule
 from gossip.sim.conditions import PRESETS
 from gossip.sim.tuning import Tuning
@@ -49,7 +49,8 @@ class Learner:
         self._data, self._model = dataset_of(row.data), model_of(experiment)
         self._x = self._model.init(row.seed)
         self._gradient = np.zeros_like(self._x)
-        self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size)
+        hidden = hidden_weights_of(self._model)
+        self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size, hidden)
         self._draw = np.random.default_rng([row.seed, number])
 
     def step(self, progress: float) -> float:

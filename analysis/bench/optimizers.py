@@ -1,0 +1,112 @@
+"""Which optimizer of the built-in trainer needs the least CPU time for an accuracy?
+
+    python analysis/bench/optimizers.py lenet --samples 30000 60000 120000 [--only sgd deflated] [--seeds 41 42 43]
+    python analysis/bench/optimizers.py lenet --samples 240000 --nodes 8 --network home [--partition "classes(3)"]
+
+The task is lenet or batchnorm, both on CIFAR-10, or any experiment. Each optimizer's rate is tuned by doubling, on seed
+1 and the first length, unless `--rates` gives one for each. Runs are whole: their rate decays to 0. One node is timed
+live, in CPU seconds of its steps. The last lines give the time that each optimizer needs for the first one's best
+accuracy: interpolated, or that of its shortest run if this is good enough.
+
+Swarms are simulated, with steps of 20 ms whatever the optimizer. Their accuracy is that of the mean model.
+"""
+
+import time
+from argparse import Namespace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import _paths  # noqa: F401
+from grid import Row, grid
+from script import Argument, ArgumentParser, Option, line_of, main_of, print_rows, progress
+from simulated import mean_sent, simulate
+from time_to_accuracy import End, interpolated
+
+import gossip
+from gossip.data.store import load_dataset
+from gossip.kernels.denormals import flush_denormals
+from gossip.sim.conditions import PRESETS
+from gossip.training.building import all_of_the_sample, lone_trainer
+
+LENET = Path(__file__).parents[1] / "experiments" / "lenet-cifar10.toml"
+CONVOLUTIONS = ["conv 8 5x5 same stride 2", "batchnorm", "relu", "conv 16 3x3 same stride 2", "batchnorm", "relu"]
+TASKS: dict[str, tuple[Path, dict[str, Any]]] = {
+    "lenet": (LENET, {}),
+    "batchnorm": (LENET, {"model.layers": [*CONVOLUTIONS, "dense 64", "relu", "dense classes"]}),
+}
+STEP_S = 0.02
+
+
+def alone(experiment: gossip.Experiment) -> Row:
+    dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
+    trainer = lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
+    steps = experiment.train.samples // trainer.batch
+    trainer.set_progress(0.0, 1 / steps)
+    trainer.step()  # loads the kernels
+    began = time.process_time()
+    for _ in range(steps - 1):
+        trainer.step()
+    seconds = time.process_time() - began
+    return {"accuracy": 100 * trainer.evaluate(full=True).accuracy, "seconds": seconds}
+
+
+def together(experiment: gossip.Experiment, nodes: int, network: str) -> Row:
+    plan = {"nodes": nodes, "seed": experiment.seed, "conditions": PRESETS[network], "step_s": STEP_S}
+    result = simulate(experiment, together=True, evaluates_nodes=False, **plan)
+    accuracy = result["accuracy_of_mean_model"] or 0.0
+    return {"accuracy": 100 * accuracy, "seconds": result["seconds"], "MB": mean_sent(result) / 1e6}
+
+
+def experiment_of(given: Namespace, more: dict[str, Any]) -> gossip.Experiment:
+    spec, changes = TASKS.get(given.task, (given.task, {}))
+    return gossip.experiment(spec, changes | {"data.shards": given.nodes, "data.partition": given.partition} | more)
+
+
+def play(given: Namespace, optimizer: str, rate: float, samples: int, seed: int) -> Row:
+    train = {"optimizer": optimizer, "learning_rate": rate, "samples": samples}
+    experiment = experiment_of(given, {"seed": seed, "train": train})
+    found = alone(experiment) if given.nodes == 1 else together(experiment, given.nodes, given.network)
+    progress("   ", line_of(train | {"seed": seed} | found))
+    return found
+
+
+def tuned_rate(given: Namespace, optimizer: str) -> float:
+    """Climbs from the experiment's rate to one that is better than its half and its double."""
+    accuracy = cache(lambda rate: play(given, optimizer, rate, given.samples[0], 1)["accuracy"])
+    best = experiment_of(given, {}).train.learning_rate
+    while (better := max(best, best / 2, best * 2, key=accuracy)) != best:
+        best = better
+    return best
+
+
+def main() -> None:
+    parser = ArgumentParser(
+        __doc__,
+        task=Argument(),
+        samples=[30_000, 60_000, 120_000],
+        only=["sgd", "deflated", "muon"],
+        rates=Option([], type=float),
+        seeds=[41, 42, 43],
+        nodes=1,
+        network=Option("home", choices=list(PRESETS)),
+        partition="iid",
+    )
+    given = parser.parse_args()
+    if given.rates and len(given.rates) != len(given.only):
+        parser.error(f"{len(given.rates)} rates: expected one for each of {', '.join(given.only)}")
+    flush_denormals()
+    ends = {}
+    for optimizer, rate in zip(given.only, given.rates or map(partial(tuned_rate, given), given.only), strict=True):
+        rows = grid(
+            partial(play, given), given.seeds, optimizer=[optimizer], rate=[rate], samples=sorted(given.samples)
+        )
+        ends[optimizer] = [End(row["seconds"], row["accuracy"], row["samples"]) for row in print_rows(rows, False)]
+    target = max(end.accuracy for end in ends[given.only[0]])
+    for optimizer, runs in ends.items():
+        end = interpolated(target, runs)
+        print(f"{optimizer}: {target:.1f} %", f"after {end.seconds:.2f} s" if end else "not reached")
+
+
+if __name__ == "__main__":
+    main_of(main)
