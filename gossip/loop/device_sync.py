@@ -8,6 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from gossip.kernels.blocks import BLOCK
+from gossip.loop.limits import within_memory
 from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
 from gossip.loop.whole_model import StreamedModel
@@ -36,7 +38,7 @@ class DeviceSync(LoopSteps):
     ) -> None:
         super().__init__(steps, clock)
         self._device, self._store = device, DeviceStore(device, seed)
-        self.replica = Replica(self._store, seed, policy)
+        self.replica = Replica(self._store, seed, within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
         self._is_finite, self._ruled_at = True, steps
         self._reads, self._read_at_s = self._store.reads, -math.inf

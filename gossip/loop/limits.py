@@ -8,10 +8,13 @@ streamed    the tensors themselves              coarse differences              
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from gossip.codec.lattice import Lattice
 from gossip.codec.offer import MODEL_BLOCKS_MAX
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.config import PolicyConfig
 from gossip.platforms.limits import available_memory
 from gossip.rule import Rule
 from gossip.rule.low_rank import MODEL_MAX
@@ -20,7 +23,15 @@ SMALL_MAX = 1 << 19  # values
 STREAMED_ABOVE = MODEL_MAX  # values; a smaller model has a copy, which low-rank averaging needs
 STREAMED_MAX, COPIED_MAX = 16_000_000_000, MODEL_BLOCKS_MAX * BLOCK
 STREAMED_BYTES, COPIED_BYTES = 0.5, 20  # of memory for each value, at most
+ANCHOR_BYTES = 2  # more, for outer momentum
 ADVICE = "freeze some layers, or train adapters such as LoRA"
+
+
+def within_memory(policy: PolicyConfig, values: int) -> PolicyConfig:
+    """For a streamed model with so many values: without outer momentum, if the memory for it is not free."""
+    if values * (STREAMED_BYTES + ANCHOR_BYTES) <= available_memory():
+        return policy
+    return replace(policy, rule=replace(policy.rule, outer_momentum=0.0))
 
 
 def is_streamed(values: int, rule: Rule | None) -> bool:

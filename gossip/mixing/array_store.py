@@ -111,6 +111,7 @@ class ArrayStore(ParameterStore):
             exchanged=frozen.exchanged // BLOCK,
             is_adam=self.has_second_moments,
         )
+        self.gradient_squares = np.zeros(self.blocks, np.float32)
         self._every_block = np.arange(self.blocks, dtype=np.int32)
         self._surveyed = 0  # blocks measured since `survey` last began with the first
 
@@ -123,6 +124,9 @@ class ArrayStore(ParameterStore):
         if not coder.needs_survey:
             due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
         coder.measure(self.x, drift, due)
+        if (moments := self._optimizer.second_moments) is not None:
+            span = slice(due[0], due[-1] + 1)
+            self.gradient_squares[span] = np.einsum("ij->i", moments.squares.reshape(-1, BLOCK)[span])
         self._surveyed = (self._surveyed + due.size) % self.blocks
         if not self._surveyed:
             coder.on_surveyed()

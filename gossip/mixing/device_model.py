@@ -50,8 +50,11 @@ class DeviceModel(Protocol):
     def wait(self) -> None:
         """Wait for the loop's queued work on the device, so that it does not count as the cost of an exchange."""
 
-    def sketch(self, first: int, end: int) -> Vector:
-        """`sketch_of` the blocks from `first` to before `end`, computed on the device. One blocking transfer."""
+    def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
+        """`sketch_of` the blocks from `first` to before `end`, computed on the device. One blocking transfer.
+
+        with_squares: add a column with the sum of each block's second moments.
+        """
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
         """Copy blocks to the CPU, all in one blocking transfer.

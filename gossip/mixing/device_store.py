@@ -19,7 +19,7 @@ from gossip.codec.lattice import Lattice, LatticeCoder
 from gossip.codec.offer import BITS, offer_blocks_max
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import SUMMED, DeviceModel, sketch_of
+from gossip.mixing.device_model import SKETCH, SUMMED, DeviceModel, sketch_of
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.store import Moments, ParameterStore, is_finite
@@ -44,6 +44,7 @@ class DeviceStore(ParameterStore):
         self.model, self.blocks, self.exchanged = model, model.blocks, model.blocks * BLOCK
         self.frozen_blocks = np.zeros(model.blocks, np.bool_)
         self.has_second_moments = model.has_second_moments
+        self.gradient_squares = np.zeros(model.blocks, np.float32)
         # A mean and its variance may lie in different blocks, so `model.add` widens the variances.
         self.variances = RunningVariances([])
         has_buffers = model.trained_blocks < model.blocks
@@ -73,8 +74,10 @@ class DeviceStore(ParameterStore):
         end = min(self.blocks, first + SLICE_OFFERS * offered)
         if offered:
             self._next = end % self.blocks
+            found = self.model.sketch(first, end, self.has_second_moments)
+            self.gradient_squares[first:end] = found[:, SKETCH:].sum(1)
             with np.errstate(over="ignore", invalid="ignore"):
-                moved = np.square(self.model.sketch(first, end) - self._sketches[first:end]).sum(1)
+                moved = np.square(found[:, :SKETCH] - self._sketches[first:end]).sum(1)
                 moved[moved < SKETCH_ROUNDING * np.square(self._sketches[first:end]).sum(1)] = 0.0
             drift[first:end] = np.where(np.isfinite(moved), moved, -1.0)
         return slice(first, end)
@@ -103,6 +106,9 @@ class DeviceStore(ParameterStore):
 
     def rows_of(self, blocks: Blocks) -> Blocks:
         return self._open.searchsorted(blocks).astype(np.int32)
+
+    def trained(self, blocks: Blocks) -> Mask:
+        return blocks[:, None] < self.model.trained_blocks
 
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
         """The owner's optimizer keeps its state."""

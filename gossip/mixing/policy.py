@@ -20,10 +20,13 @@ from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
 from gossip.protocol.interface.events import NON_IID_FROM
 from gossip.rule import Controls, Layout
+from gossip.rule.candidates import Candidates
 
 # Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
 # (all 0 in the last rounds of a run) the oldest is offered first.
 AGE_SCORE = np.float32(1e-30)
+# Weights of the newest distance in the one that the rule sees. Too high a rate does its harm within a few exchanges.
+DISTANCE_RISE, DISTANCE_FALL = 0.5, 0.1
 
 
 class ExchangePolicy:
@@ -38,25 +41,39 @@ class ExchangePolicy:
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # of the next step
         self.steps, self._is_paused = 0, False
+        self._began: tuple[int, float] | None = None  # steps and progress when we began to train, or went on
 
     # -- For the replica -----------------------------------------------------------------------------
 
-    def scores(self, drift: Vector, ages: NDArray[np.int32]) -> Vector:
+    def scores(self, drift: Vector, ages: NDArray[np.int32], candidates: Candidates) -> Vector:
         """Score the blocks that an offer may hold: those with the highest scores are offered.
 
         Args:
             drift: float32[n], the squared distance that each has moved since it was last mixed; -1 if not finite.
             ages: int32[n], exchanges since then.
+            candidates: What else the rule may know of them.
 
         Returns:
             A new float32[n], not negative where `drift` is not.
         """
-        scores = drift
-        if not self._is_paused:  # the final averaging must reach every block, whatever the rule prefers
-            scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
-            if scores.shape != drift.shape or not scores.min() >= 0.0:
-                raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
-        return scores + AGE_SCORE * ages.astype(np.float32)
+        by_age = AGE_SCORE * ages.astype(np.float32)
+        if self._is_paused:  # the final averaging must reach every block with every partner, whatever the rule prefers
+            return drift + np.where(candidates.is_same_peer, by_age / np.float32(1e6), by_age)
+        self.rule_state.candidates = candidates
+        scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
+        if scores.shape != drift.shape or not scores.min() >= 0.0:
+            raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
+        return scores + by_age
+
+    def on_distance(self, distance: float) -> None:
+        """A peer's offer was this far from our blocks, relative to their length."""
+        state, distance = self.rule_state, min(distance, 1.0)  # unrelated models are about that far apart
+        state.distance += (DISTANCE_RISE if distance > state.distance else DISTANCE_FALL) * (distance - state.distance)
+
+    @property
+    def outer_momentum(self) -> float:
+        """For the blocks of the next exchange. The final averaging has none."""
+        return 0.0 if self._is_paused else self.controls.outer_momentum
 
     def share_of(self, update: Update) -> float:
         """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
@@ -94,14 +111,22 @@ class ExchangePolicy:
         """The optimizer has made so many more steps: the rule may change x, and renews `controls`."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
+        self._measure_run(progress)
         self.controls = self._controls_at(min(1.0, progress))
+
+    def _measure_run(self, progress: float) -> None:
+        """Estimate the run's length in our steps, from the progress since we began: a newcomer has missed some."""
+        self._began = first_steps, first_progress = self._began or (self.steps, progress)
+        if progress > first_progress:
+            self.rule_state.run_steps = (self.steps - first_steps) / (progress - first_progress)
 
     def _controls_at(self, progress: float) -> Controls:
         found = self._rule.controls(self.rule_state, progress)
-        if not (isinstance(found, Controls) and found.share > 0 and found.rate >= 0 and 0 <= found.rank <= RANK_MAX):
+        is_valid = isinstance(found, Controls) and found.share > 0 and found.rate >= 0
+        if not (is_valid and 0 <= found.rank <= RANK_MAX and 0 <= found.outer_momentum < 1):
             raise SpecError(
                 f"{type(self._rule).__name__}.controls returned {found!r}: expected Controls with a share above 0, a "
-                f"rate of 0 or more, and a rank from 0 to {RANK_MAX}"
+                f"rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum from 0 to below 1"
             )
         return found
 
@@ -146,7 +171,7 @@ class ExchangePolicy:
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
-        self._is_paused = False
+        self._is_paused, self._began = False, None
 
     def on_pause(self) -> None:
         """No steps follow, so updates say nothing about the data."""

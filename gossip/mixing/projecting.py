@@ -19,6 +19,7 @@ from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
 
 BUDGET_MIN = 8192  # bytes of projections that any offer may carry; a large one, a byte for each value in its blocks
+LINK_SHARE = 0.3  # of the bytes that a slow link allows, for projections in offers; answers take a third as many
 
 
 class Projecting:
@@ -30,8 +31,8 @@ class Projecting:
         self._x, self._store, self._policy = store.x, store, policy
         self._momentum = found if isinstance(found := store.moments, np.ndarray) else None
         self._are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
-        self._open: dict[int, tuple[Subspace, int]] = {}  # by exchange id, with our steps at the offer
-        self._round_trip = 0  # of the last answer, in steps
+        self._open: dict[int, Subspace] = {}  # by exchange id
+        self._paid_at = 0.0  # our step from which the link's budget allows more projections
 
     @property
     def is_active(self) -> bool:
@@ -46,16 +47,21 @@ class Projecting:
     def offer(self, exchange_id: int, blocks: int, awaited: int, with_momentum: bool) -> bytes:
         """For an offer of so many blocks; may be empty. awaited: other offers of ours that are unanswered."""
         policy, x, momentum = self._policy, self._x, self._momentum
+        if policy.steps < self._paid_at:
+            return b""
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
             return b""
         movement = x[group.span] - self._store.ref[group.span] if momentum is None else momentum[group.span]
-        weights = policy.config.rule.weights(awaited, self._round_trip)
+        weights = policy.config.rule.weights(awaited, policy.rule_state.round_trip)
         sent = momentum if with_momentum and weights[1] else None
         first, count, _ = group.key
         factors = self._factors(group) if self._are_factors_due[first] else b""
         self._are_factors_due[first : first + count] = False
         data, subspace = self.low_rank.offer(x, movement, sent, group, weights, factors)
-        self._open[exchange_id] = subspace, policy.steps
+        self._open[exchange_id] = subspace
+        # Steps since the last offer count too, up to as many as this one costs.
+        cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
+        self._paid_at = max(self._paid_at, policy.steps - cost) + cost
         return data
 
     def answer(self, offer: Projections, before: Vector, mixed: MixStatistics, peer: bytes) -> bytes:
@@ -72,15 +78,14 @@ class Projecting:
         """On any thread. Raises PeerError."""
         if (opened := self._open.get(exchange_id)) is None:
             raise malformed("projections in the answer to an offer that had none")
-        return self.low_rank.decode_answer(data, opened[0])
+        return self.low_rank.decode_answer(data, opened)
 
     def apply(
         self, exchange_id: int, answer: Projections | None, mixed: MixStatistics, peer: bytes, is_late: bool
     ) -> None:
         """After the answer's blocks. A late answer's momentum is out of date."""
-        if (opened := self._open.pop(exchange_id, None)) is None or answer is None:
+        if self._open.pop(exchange_id, None) is None or answer is None:
             return
-        self._round_trip = self._policy.steps - opened[1]
         bound, momentum = self._bound(mixed), None if is_late else self._momentum
         if bound and self.low_rank.apply(momentum, answer, bound, partial(self._move, peer)):
             self._average_factors(answer)

@@ -5,7 +5,7 @@
 
 The responder moves half way to the offered blocks, and answers with that update. The offerer subtracts it exactly once,
 however late it comes, so the sum of both models is kept. The codec computes the update, the defence may drop some of
-it, and the rule sees what is left (policy.py).
+it, and the rule sees what is left (policy.py). Then each side adds its outer momentum, which is like a step of its own.
 
 Moments and low-rank projections (projecting.py) travel with the blocks, and count only if the defence has accepted
 those. Each side moves towards the moments that the other had when it sent its message, so their sum is kept on average
@@ -18,7 +18,8 @@ encode and decode change nothing, so another thread may call them meanwhile.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+import zlib
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -41,7 +42,9 @@ from gossip.mixing.selection import highest
 from gossip.mixing.statistics import ExchangeCounts, MixStatistics
 from gossip.mixing.store import Moments, ParameterStore
 from gossip.mixing.update import Update
+from gossip.rule.candidates import Candidates
 from gossip.rule.low_rank import Projections
+from gossip.rule.outer_momentum import OuterMomentum
 
 Part = TypeVar("Part")
 
@@ -63,6 +66,7 @@ class Incoming(NamedTuple, Generic[Part]):
 @dataclass(slots=True)
 class _OpenOffer:
     offered: AnyOffered
+    step: int  # ours, when it was made
     is_given_up: bool = False  # its answer is late, and its blocks are free again
 
 
@@ -80,11 +84,14 @@ class Replica:
         self.policy = ExchangePolicy(store.layout, config, store.statistics)
         self.coder = store.coder(config.rule.codec, seed)
         self.projecting = Projecting(store, self.policy, seed)
+        self.outer = OuterMomentum(store.blocks)
+        self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None  # for the simulator's audit
         self.counts = ExchangeCounts()
         self.applied_in_part = 0  # answers since this process began, of whose update the defence dropped some or all
         self.in_flight = np.zeros(store.blocks, np.int32)  # offers that hold the block, and whose answer is awaited
         self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
+        self._mixed_with = np.zeros(store.blocks, np.int32)  # the `_tag` of the peer in that exchange
         self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
         self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
         self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
@@ -96,6 +103,8 @@ class Replica:
         exchange_id: int,
         fraction: float,
         *,
+        peer: bytes = b"?",
+        budget: float = math.inf,
         skip_in_flight: bool = True,
         with_moments: bool = False,
         bits: int = 4,
@@ -107,6 +116,8 @@ class Replica:
         Args:
             exchange_id: Names the exchange in later calls.
             fraction: The share of the blocks that are not frozen, above 0 and up to 1; as far as one message holds it.
+            peer: The key of the one that will get it.
+            budget: The bits per parameter and step that the link allows, for the rule.
             skip_in_flight: Leave out blocks whose answer is awaited. Otherwise the same difference is halved several
                 times, and swarms diverge at a round trip of two exchange periods.
             with_moments: Send momentum or Adam's second moments too, and ask for the peer's.
@@ -117,12 +128,13 @@ class Replica:
         Returns:
             None if every block is in flight, frozen or not finite.
         """
+        self.policy.rule_state.budget = budget
         if projects := with_projections and self.projecting.is_active:
             with_moments = with_moments and not self.projecting.takes_second_moments()
             fraction = min(fraction, (self._room(bits, with_moments) - 1) / self.store.layout.exchanged)
         with_moments = with_moments and self._has_moments
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
-        if not (blocks := self._choose(count, skip_in_flight)).size:
+        if not (blocks := self._choose(count, skip_in_flight, peer)).size:
             return None
         with self.store.open(blocks, with_moments) as moments:
             self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
@@ -130,19 +142,21 @@ class Replica:
                 return None
             offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks))
         awaited = sum(not each.is_given_up for each in self._open.values())
-        self._open[exchange_id] = _OpenOffer(offer.offered)
+        self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
         self.counts.offers += 1
         if not projects:
             return Outgoing(offer)
         return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, awaited, projects_momentum))
 
-    def _choose(self, count: int, skip_in_flight: bool) -> Blocks:
+    def _choose(self, count: int, skip_in_flight: bool, peer: bytes) -> Blocks:
         """Up to `count` blocks. Those that no peer can read come first: the offer asks for the peer's values."""
         among = self.store.survey(self.coder, self._drift, count)
         drift = self._drift[among]
         # At least 0: a checkpoint writes a large array some exchanges later than their count.
-        scores = self.policy.scores(drift, np.maximum(self.counts.exchanges - self._mixed_at[among], 0))
+        ages = np.maximum(self.counts.exchanges - self._mixed_at[among], 0)
+        candidates = Candidates(self.store.gradient_squares[among], self._mixed_with[among] == _tag(peer))
+        scores = self.policy.scores(drift, ages, candidates)
         lost = self.coder.lost_blocks() - among.start
         scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
         is_free = drift >= (0.0 if self._coarseness is None else self._coarseness[among])
@@ -219,7 +233,11 @@ class Replica:
             averaged = self._average(moments, mixed, offer.momentum, ~applied.failed)
         self.counts.on_answered(done := MixStatistics.of(applied, averaged, is_followed))
         self._on_mixed(mixed, update, applied.failed)
-        return self.coder.answer(x, offer, told, own, peer), done
+        answer = self.coder.answer(x, offer, told, own, peer)
+        if is_followed and mixed.size:
+            self.policy.on_distance(done.relative_distance)
+            self._step_outer(update, ~applied.failed & ~unmoved)
+        return answer, done
 
     def encode_answer(self, answer: Outgoing[AnyAnswer]) -> Encoded:
         return attach_to(answer.projections, self.coder.encode_answer(answer.part))
@@ -244,7 +262,7 @@ class Replica:
         if offered.blocks.size != answer.part.failed.size:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
-        del self._open[exchange_id]
+        self.policy.rule_state.round_trip = self.policy.steps - self._open.pop(exchange_id).step
         with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
             done = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, done, peer, is_late)
@@ -264,6 +282,9 @@ class Replica:
             averaged = self._average(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
         self.counts.on_applied(done := MixStatistics.of(applied, averaged, is_followed, taken))
         self._on_mixed(np.append(mixed, taken) if taken else mixed, update, applied.failed)
+        self.outer.forget(np.array(taken, np.int32))
+        if is_followed:
+            self._step_outer(update, ~applied.failed)
         return done
 
     def offered(self, exchange_id: int) -> AnyOffered:
@@ -305,9 +326,21 @@ class Replica:
 
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
+        self._mixed_with[mixed] = _tag(update.peer)
         if self._coarseness is not None:
             self._coarseness[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))
+
+    def _step_outer(self, update: Update, is_mixed: Mask) -> None:
+        """Apply the outer momentum to those blocks of an update that were averaged. It counts as their drift."""
+        store, momentum, mixed = self.store, self.policy.outer_momentum, update.blocks[is_mixed]
+        if not momentum:
+            self.outer.forget(mixed)
+            return
+        x, rows = store.x.reshape(-1, BLOCK), store.rows_of(mixed)
+        change = self.outer.step(mixed, x[rows], update.change[is_mixed], momentum) * store.trained(mixed)
+        x[rows] += change
+        self.on_outer_step(mixed, change)
 
     @property
     def _has_moments(self) -> bool:
@@ -369,6 +402,7 @@ class Replica:
                 its error, since more would then be lost than gained.
         """
         self.store.load(blocks, values, momentum)
+        self.outer.forget(blocks)
         self.coder.on_loaded(slice(int(blocks[0]), int(blocks[-1]) + 1), range_codes)
         if noise is not None:
             if self._coarseness is None:
@@ -391,11 +425,13 @@ class Replica:
         """Take back the steps since each block was last mixed. A model that has diverged stays as it is."""
         if self.store.is_finite():
             self.store.revert()
+            self.outer.forget()
             self.policy.on_new_state()
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """The arrays that a checkpoint keeps, by name: not copies. It does not keep open exchanges."""
-        return {**self.store.arrays(), **self.coder.arrays(), "mixed_at": self._mixed_at}
+        """The arrays that a checkpoint keeps, by name: not copies. It keeps neither open exchanges nor anchors."""
+        last_exchanges = {"mixed_at": self._mixed_at, "mixed_with": self._mixed_with}
+        return self.store.arrays() | self.coder.arrays() | last_exchanges
 
     def counters(self) -> dict[str, float]:
         """The plain numbers that a checkpoint keeps, by name."""
@@ -433,13 +469,18 @@ def exchange(
         None if the offerer has nothing to offer.
     """
     exchange_id = -1  # no node uses it
-    if (offer := offerer.offer(exchange_id, fraction, **options)) is None:
+    if (offer := offerer.offer(exchange_id, fraction, peer=keys[1], **options)) is None:
         return None
     offer_body = offerer.encode_offer(offer).body
     answer, answered = responder.respond(responder.decode_offer(offer_body), keys[0])
     answer_body = responder.encode_answer(answer).body
     applied = offerer.apply(exchange_id, offerer.decode_answer(exchange_id, answer_body), keys[1])
     return Exchanged(offer_body, answer_body, applied, answered)
+
+
+def _tag(peer: bytes) -> int:
+    """An int32 that stands for a peer's key."""
+    return zlib.crc32(peer) >> 1
 
 
 def _without(blocks: Blocks, failed: Mask) -> Blocks:

@@ -39,6 +39,7 @@ class ParameterStore(ABC):
     layout: Layout  # of `rule_values`
     shares_momentum: bool  # exchanges may average the optimizer's momentum
     has_second_moments: bool  # or else Adam's second moments, once there are some
+    gradient_squares: Vector  # float32[blocks], the sum of those in each block at its last survey; 0 without any
 
     @abstractmethod
     def coder(self, codec: Codec, seed: int) -> Coder:
@@ -75,6 +76,10 @@ class ParameterStore(ABC):
     @abstractmethod
     def is_finite(self) -> bool:
         """Whether the model is, as far as it has been read."""
+
+    def trained(self, blocks: Blocks) -> Mask:
+        """Which values of these blocks an optimizer trains: bool[n, BLOCK], or [n, 1] where blocks are of one kind."""
+        return self.layout.trained(blocks)
 
     @property
     def rule_values(self) -> Vector:

@@ -42,16 +42,27 @@ class Disagreement:
         self._steps = self._mixed = 0  # in the current window
         self._evidence = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
+        self._idle_steps = 0  # since the last update
 
     @property
     def period(self) -> float:
         """Steps in which as many blocks are mixed as the model has. It grows without bound when exchanges stop."""
         return max(self._period, self._steps - self._window_steps)
 
+    @property
+    def recent_period(self) -> float:
+        """`period`, or the steps so far in the first window. Infinite before any update, and once they have stopped."""
+        is_first = self._period == math.inf
+        usual = self._steps - self._idle_steps if is_first else self._period
+        if self._idle_steps > usual + self._window_steps or (is_first and not self._mixed):
+            return math.inf
+        return self._steps if is_first else self.period
+
     def on_update(self, blocks: Blocks, update: Floats) -> None:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
         self._current[blocks] += update[:, self._columns]
         self._mixed += blocks.size
+        self._idle_steps *= not blocks.size
 
     @contextmanager
     def watching(self, x: Floats) -> Iterator[None]:
@@ -66,6 +77,7 @@ class Disagreement:
         if self._start is None:
             self._start = x[:, self._columns].copy()
         self._steps += steps
+        self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed >= self._exchanged:
             self._end_window(_length((x[:, self._columns] - self._start) * self._trained))
 

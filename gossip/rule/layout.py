@@ -32,6 +32,7 @@ class Layout:
         """
         self.tensors = tensors
         self.blocks, self.exchanged, self.is_adam = blocks, exchanged or blocks, is_adam
+        self.direction_bytes = sum(each.offer_bytes(1) for each in tensors)  # of one direction for each of them
         # Only a block at the edge of a span needs a mask of its own.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
         self._mask_of = np.zeros(blocks, np.int32)

@@ -3,20 +3,25 @@
 For one member with the model x. disagreement.py measures the period tau, the spread q and the persistence rho.
 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
-    step            x += the optimizer's step, at (1 - h) + h a b times its learning rate
+    separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), in a run of several periods
+    outer momentum  mu = outer_momentum g
+    step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
-    offer           (1 - h) share_per_spread q + h share_max of the blocks per step: those that moved most;
-                    and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s
-    exchange        blocks: d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
+                    c = 1 - mu, or its root for Adam
+    offer           (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step, by candidates.py;
+                    n = h, or with Adam or long delay max(h, g)
+                    and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s,
+                    as far as the link's budget pays for them
+    exchange        blocks: d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d;   then outer_momentum.py
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
-The rule keeps nothing per parameter. At h = 0 it leaves the learning rate and the normalisation as they are.
+Where members are close and h = 0, the rule leaves the learning rate and the normalisation as they are.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import KW_ONLY, MISSING, dataclass, fields
 from inspect import ismemberdescriptor
 from numbers import Real
 from typing import NamedTuple
@@ -25,18 +30,38 @@ from gossip.codec.interface import Codec
 from gossip.codec.lattice import LATTICE
 from gossip.codec.projections import RANK_MAX
 from gossip.errors import SpecError
+from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
+from gossip.rule.candidates import Candidates
 from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
+
+EXCHANGE_BITS = 7  # for each value, in an offer and its answer together
+# Outer momentum begins with a block's second exchange, and builds up over the next few. It has no part in a run of at
+# most the first number of periods, and its full part from the second.
+PERIODS_FOR_MOMENTUM = 1, 4
+# Members start from one model, and a high rate harms most before they have mixed. So the first distances count more.
+FIRST_WINDOW_GROWTH = 5
 
 
 @dataclass
 class State:
-    """One member's state. A rule of your own may subclass it, or add attributes."""
+    """One member's state. A rule of your own may subclass it, or add attributes. The node keeps the fields current."""
 
     layout: Layout
     measured: Disagreement
-    scale: float = field(default=1.0, kw_only=True)  # s, the factor of `train.scaling` on the learning rate
+    _: KW_ONLY
+    scale: float = 1.0  # s, the factor of `train.scaling` on the learning rate
+    distance: float = 0.0  # |peer's model - ours| / |ours|, in peers' offers; it rises at once, and falls slowly
+    budget: float = math.inf  # bits per parameter and step that the link allows; infinite where it is no limit
+    round_trip: int = 0  # steps from our last answered offer to its answer
+    run_steps: float = math.inf  # that this member would make in the whole run, at its present speed
+    candidates: Candidates | None = None  # the blocks that `Rule.offer` scores
+
+    @property
+    def bytes_per_step(self) -> float:
+        """The budget, for the whole model."""
+        return self.budget * self.layout.exchanged * BLOCK / 8
 
 
 class Controls(NamedTuple):
@@ -48,6 +73,7 @@ class Controls(NamedTuple):
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
     second_moments: float = 0.0  # the share of offers that carry Adam's second moments
+    outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +99,9 @@ class Rule:
 
     # Directions for each tensor (0: none). Each costs half a byte for a column, and seven bytes for a row.
     rank: int = 3
+    # Their differences return within a few steps, so they pay only if they are frequent. A slow link gets as many
+    # directions as take all its bytes for so many steps.
+    projection_steps: float = 16.0
     # What a step leaves of momentum: its projections count that much less for each step of delay (0: none are sent).
     momentum_decay: float = 0.9
     second_moments: float = 0.34  # the share of offers that carry Adam's (0: none)
@@ -81,6 +110,11 @@ class Rule:
     # by up to this factor (1: not at all), as far as the period allows.
     adam_rate: float = 4.0
     adam_period: float = 160.0  # from which the factor is 1
+
+    # Members that are far apart make shorter steps, and outer momentum makes up for them (0: neither). It sets in at a
+    # third of this distance.
+    outer_momentum: float = 0.6
+    distance_full: float = 0.3
 
     annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
     renormalisation: bool = True  # else a batch's statistics tell the network whose classes to expect
@@ -91,8 +125,14 @@ class Rule:
 
     def heterogeneity(self, state: State) -> float:
         """h: 0 for IID data, up to 1."""
-        excess = state.measured.persistence - self.persistence_iid
-        return min(1.0, max(0.0, excess / (self.persistence_full - self.persistence_iid)))
+        return _ramp(state.measured.persistence, self.persistence_iid, self.persistence_full)
+
+    def separation(self, state: State) -> float:
+        """0 for members that stay close, or hardly mix at all; up to 1 for those that mix and are far apart."""
+        period = state.measured.recent_period
+        periods = state.run_steps / period if 0 < period < math.inf else 0.0
+        distance = state.distance * (FIRST_WINDOW_GROWTH if state.measured.spread is None else 1)
+        return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *PERIODS_FOR_MOMENTUM)
 
     def step(self, state: State, x: Floats, steps: int) -> None:
         """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK]; a rule may change it."""
@@ -103,7 +143,7 @@ class Rule:
 
         drift: float32[blocks], the squared distance that each has moved since its last exchange.
         """
-        return drift
+        return drift if state.candidates is None else drift * state.candidates.weights()
 
     def exchange(self, state: State, blocks: Blocks, update: Floats) -> None:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
@@ -120,18 +160,25 @@ class Rule:
 
     def controls(self, state: State, progress: float) -> Controls:
         """What holds for the next step. progress: of the run, 0 to 1."""
-        h, measured = self.heterogeneity(state), state.measured
-        for_noise = self.share_per_spread * measured.spread if measured.spread else self.share_max
+        h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
+        # The spread underrates what Adam needs, whose steps stay long however noisy they are; and delay hides h.
+        need = max(h, separation) if state.layout.is_adam or state.round_trip > self.window_steps else h
+        momentum = self.outer_momentum * separation
+        for_noise = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
         if state.layout.is_adam:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
+        shortening = math.sqrt(1 - momentum) if state.layout.is_adam else 1 - momentum
+        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + h * (self.rank - 1))))
+        affordable = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
-            share=min(self.share_max, (1 - h) * for_noise + h * self.share_max),
+            share=min(self.share_max, (1 - need) * for_noise + need * self.share_max),
             heterogeneity=h,
-            rank=min(RANK_MAX, math.ceil(max(state.scale, 1 + h * (self.rank - 1)))) if self.rank else 0,
-            rate=(1 - h) + h * rate,
+            rank=int(min(rank, affordable)),
+            rate=((1 - h) + h * rate) * shortening,
             renormalisation=h * self.renormalisation,
-            second_moments=self.second_moments,
+            second_moments=self.second_moments * min(1.0, state.budget / (EXCHANGE_BITS * self.share_max)),
+            outer_momentum=momentum,
         )
 
     def reset(self, state: State) -> None:
@@ -157,11 +204,18 @@ class Rule:
             raise SpecError(f"Rule({given}): expected the first below the second")
 
 
+def _ramp(value: float, low: float, high: float) -> float:
+    """0 up to `low`, 1 from `high`, and linear between them."""
+    return min(1.0, max(0.0, (value - low) / (high - low)))
+
+
 _LIMITS: dict[str, tuple[float, float]] = {
-    **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period"), (1, 10_000)),
+    **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period", "projection_steps"), (1, 10_000)),
     **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),
     "rank": (0, RANK_MAX),
     "share_max": (0.0001, 1),
+    "outer_momentum": (0, 0.9),
+    "distance_full": (0.001, 10),
 }

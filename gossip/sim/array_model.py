@@ -36,8 +36,9 @@ class ArrayModel:
     def wait(self) -> None:
         """No work is queued."""
 
-    def sketch(self, first: int, end: int) -> Vector:
-        return sketch_of(self._x[first:end])
+    def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
+        sketches = sketch_of(self._x[first:end])
+        return np.column_stack([sketches, self._squares[first:end].sum(1)]) if with_squares else sketches
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
         return [*(self._x[blocks] for blocks in values), *(self._squares[blocks] for blocks in squares)]

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.interface import Blocks, Vector
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface import events as ev
@@ -115,6 +116,8 @@ class AuditedStages(EffectStages):
         """x: the whole vector that exchanges change."""
         super().__init__(trainer, machine.ledger.record_gain)
         self._audit, self._name, self._x = audit, machine.name, x
+        self._outer_steps: list[tuple[Blocks, Vector]] = []  # in the current stage
+        self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         stages = super().chain(effect)
@@ -135,15 +138,25 @@ class AuditedStages(EffectStages):
         peer, number = audit.names[effect.peer], effect.header.number
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
-            audit.on_apply((self._name, number), peer, before, self._x, lost, replica.applied_in_part > partial_before)
+            audit.on_apply(
+                (self._name, number), peer, before, self._exchanged(), lost, replica.applied_in_part > partial_before
+            )
             return value
         if replica.policy.is_worse(effect.peer):
             audit.one_sided.add((peer, number))
         audit.refined[peer, number] = replica.coarse_blocks()
         value = stage.work(value)
         if replica.counts.answers > counts.answers:
-            audit.on_answer((peer, number), self._name, before, self._x)
+            audit.on_answer((peer, number), self._name, before, self._exchanged())
         return value
+
+    def _exchanged(self) -> NDArray[np.float32]:
+        """x without the outer momentum of this stage, which is no part of the exchange."""
+        x = self._x.copy()
+        while self._outer_steps:
+            blocks, change = self._outer_steps.pop()
+            x.reshape(-1, BLOCK)[blocks] -= change
+        return x
 
 
 def require(holds: bool, rule: str) -> None:

@@ -56,9 +56,9 @@ class RandomWeights(Replica):
         sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
         self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
 
-    def _choose(self, count: int, skip_in_flight: bool) -> Blocks:
+    def _choose(self, count: int, skip_in_flight: bool, peer: bytes) -> Blocks:
         self.store.x[:] = self._weights
-        return super()._choose(count, skip_in_flight)
+        return super()._choose(count, skip_in_flight, peer)
 
     def _answer_blocks(self, *given: Any) -> tuple[AnyAnswer, MixStatistics]:
         self.store.x[:] = self._weights

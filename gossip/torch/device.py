@@ -25,6 +25,8 @@ DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantiss
 NOISE_PERIOD = 1 << 16
 SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
 
+Find = Callable[[int], torch.Tensor | None]  # the tensor with this number, or its second moments
+
 
 class TorchModel:
     """The methods are documented in `DeviceModel`."""
@@ -68,8 +70,8 @@ class TorchModel:
         for device in self._tensors.devices():
             wait_for(device)
 
-    def sketch(self, first: int, end: int) -> Vector:
-        found = np.zeros((end - first, SKETCH), np.float32)
+    def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
+        found = np.zeros((end - first, SKETCH + with_squares), np.float32)
         inside = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
         for number, device in enumerate(dict.fromkeys(self._values(each).device for each in inside)):
             if number:  # a sketch is linear, so those of a block's parts add up
@@ -133,7 +135,7 @@ class TorchModel:
         squares: torch.Tensor | None = self._held[parameter][0].state.get(parameter, {}).get("exp_avg_sq")
         return squares
 
-    def _located(self, blocks: Blocks, find: Callable[[int], torch.Tensor | None]) -> list[tuple[torch.Tensor, Part]]:
+    def _located(self, blocks: Blocks, find: Find) -> list[tuple[torch.Tensor, Part]]:
         """The parts of these blocks, each with its tensor if `find` has one. Autograd does not see changes to it."""
         parts = parts_of(blocks, self._starts, self._ends)
         return [(tensor.data, part) for part in parts if (tensor := find(part.tensor)) is not None]
@@ -160,18 +162,21 @@ class TorchModel:
             sums = torch.empty(target.shape, dtype=torch.float32, device=device)
             for row in range(0, len(target), AT_ONCE):
                 rows = scratch[: len(target) - row]
-                self._read_on(device, first + begin + row, rows.view(-1))
+                self._read_on(device, first + begin + row, rows.view(-1), self._values)
                 # Not a matrix product: in TensorFloat-32 its rounding error would exceed the drift.
-                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + AT_ONCE])
+                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + AT_ONCE, :SKETCH])
+                if out.shape[1] > SKETCH:
+                    self._read_on(device, first + begin + row, rows.view(-1), self._squares)
+                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + AT_ONCE, SKETCH])
             if begin + SKETCHED_MAX < len(out):  # complete once the last download is
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:
                 download(sums, target)
         return out
 
-    def _read_on(self, device: torch.device, first: int, out: torch.Tensor) -> None:
+    def _read_on(self, device: torch.device, first: int, out: torch.Tensor, find: Find) -> None:
         """Fill a vector with consecutive blocks; with 0 for values that are not on this device."""
-        located = self._located(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), self._values)
+        located = self._located(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), find)
         located = [(tensor, part) for tensor, part in located if tensor.device == device]
         if sum(part.end - part.first for _, part in located) < len(out):
             out.zero_()

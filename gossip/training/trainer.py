@@ -429,6 +429,8 @@ class Trainer:
         With an automatic batch size the last one is used until the machine's speed has been measured again.
         """
         arrays, counters = self._arrays(), state.counters
+        if "mixed_with" not in state.arrays:  # up to version 0.5.0
+            del arrays["mixed_with"]
         for name, array in arrays.items():
             found = state.arrays.get(name)
             if found is None or found.shape != array.shape or found.dtype != array.dtype:

@@ -85,6 +85,23 @@ def test_device_store_exchanges_with_array_store(
     assert norm(i.x - j.x) < left * distance
 
 
+def test_blocks_with_larger_gradients_are_offered_first(new_store: NewStore) -> None:
+    """Adam moves all blocks alike."""
+    sizes = np.repeat(np.where(ALL_BLOCKS % 3 == 1, 30.0, 1.0), BLOCK)
+    member = Member(new_store, np.zeros(DIM), adam=Adam.of(0, sizes))
+    member.sign_step(0.01)
+    assert member.offer(1 / 3).blocks.tolist() == [1, 4, 7, 10]
+
+
+def test_a_block_goes_to_another_peer_than_last_time(new_store: NewStore) -> None:
+    i, j = pair(new_store)
+    first = i.offer(1 / 2, peer=j.key)
+    i.apply(j.respond(first)[0], peer=j.key)
+    assert i.exchange_with(Member(new_store, j.x, seed=5), 1 / 2).offerer.failed < BLOCKS // 2
+    i.rows[:, 0] += np.float32(0.5)  # the same drift in every block, also by a sketch
+    assert not set(i.offer(1 / 3, peer=j.key).blocks) & set(first.blocks)
+
+
 def test_exchanges_without_training_converge(new_store: NewStore) -> None:
     """The end of a run: ranges follow the disagreement down until float32 has nothing left to tell apart."""
     i, j = pair(new_store, 7)

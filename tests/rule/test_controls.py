@@ -8,11 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.policy import ExchangePolicy
 from gossip.rule import Layout, Rule, State
+from gossip.rule.candidates import Candidates
 
 BLOCKS, RULE = 16, Rule()
 
@@ -63,6 +65,42 @@ def test_a_member_that_is_cut_off_returns_to_its_own_rate() -> None:
     assert RULE.controls(state, 0.5).rate == 1.0
 
 
+def apart(distance: float, is_adam: bool = False) -> State:
+    state = after(0.0, state=RULE.init(Layout(BLOCKS, is_adam=is_adam)))
+    state.distance, state.run_steps = distance, 1000
+    return state
+
+
+def test_outer_momentum_takes_over_the_rate_of_members_that_are_far_apart() -> None:
+    found = [RULE.controls(apart(distance), 0.5) for distance in (0.05, 0.2, 0.3, 0.9)]
+    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.3, 0.6, 0.6])
+    assert [each.rate / (1 - each.outer_momentum) for each in found] == pytest.approx([1.0] * 4)
+    assert RULE.controls(apart(0.9, is_adam=True), 0.5).rate == pytest.approx(0.4**0.5)
+    assert Rule(outer_momentum=0).controls(apart(0.9), 0.5).rate == 1.0
+
+
+def test_the_rate_stays_where_no_exchanges_would_give_it_back() -> None:
+    short, cut_off = apart(0.9), apart(0.9)
+    short.run_steps = short.measured.period
+    RULE.step(cut_off, np.ones((BLOCKS, BLOCK), np.float32), 30)
+    assert RULE.controls(short, 0.5).rate == RULE.controls(cut_off, 0.5).rate == 1.0
+
+
+def test_members_that_are_far_apart_send_more_where_delay_hides_why() -> None:
+    state = apart(0.9)
+    assert RULE.controls(state, 0.5).share < RULE.share_max / 5
+    state.round_trip = 32
+    assert RULE.controls(state, 0.5).share == RULE.controls(apart(0.9, is_adam=True), 0.5).share == RULE.share_max
+
+
+def test_a_small_budget_goes_to_blocks() -> None:
+    state, found = after(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True))), []
+    for state.budget in (0.005, 0.08, 1.0, np.inf):
+        found.append(RULE.controls(state, 0.5))
+    assert [each.rank for each in found] == [0, 1, RULE.rank, RULE.rank]
+    assert found[0].second_moments < 0.01 and found[2].second_moments == RULE.second_moments
+
+
 def test_each_correction_can_be_switched_off() -> None:
     state, plain = after(1.0), Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0)
     assert RULE.controls(state, 0.95).rate == pytest.approx(RULE.adam_rate / 5)
@@ -96,7 +134,7 @@ def test_the_manual_gives_every_setting_with_its_default() -> None:
 def test_a_mistake_in_a_subclass_is_named(wrong: dict) -> None:
     with pytest.raises(SpecError, match=rf"Mine.*{next(iter(wrong))}.*expected"):
         policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), wrong)()))
-        policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32))
+        policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32), Candidates(*np.zeros((2, BLOCKS), bool)))
 
 
 @pytest.mark.slow

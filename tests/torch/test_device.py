@@ -164,6 +164,7 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
         (model.check, (0, 0, 0)),
         (model.wait, (0, 0, 1)),
         (lambda: model.sketch(0, model.blocks), (0, 1, 1)),
+        (lambda: model.sketch(0, model.blocks, with_squares=True), (0, 1, 1)),
         (lambda: model.read([every], [every]), (0, 1, 1)),
         (lambda: model.read([some, every[::7]], [some, every[::3]]), (1, 1, 1)),
         (lambda: model.add(every, np.ones((every.size, 256), np.float32)), (1, 0, 0)),
