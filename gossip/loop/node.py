@@ -107,6 +107,7 @@ class BackgroundNode:
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
         self._linked_at, self._said_cut_off = time.perf_counter(), False
+        self._said_slow_link = False
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -323,6 +324,9 @@ class BackgroundNode:
             self._ticket_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_cut_off(node.membership.cut_off_from)
+        if node.slow_link.notice and not self._said_slow_link:
+            self._said_slow_link = True
+            self.notify(node.slow_link.notice)
         self._trainer.sync.is_alone = not node.links.up
         if node.life.done.steps != self._counted:
             with self._counting:

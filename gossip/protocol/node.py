@@ -10,19 +10,21 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.early_stopping import Measured
-from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for
+from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for, is_link_slow
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACED, Pacing
 from gossip.protocol.exchanging.partners import Partners
 from gossip.protocol.exchanging.rate_scale import SUGGESTED_FROM, RateScale
+from gossip.protocol.exchanging.slow_link import SlowLinkWatch
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.chunk_events import ChunkChecked, PieceRead
@@ -81,6 +83,7 @@ class Node:
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
         self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
+        self.slow_link = SlowLinkWatch(settings.parameters)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
@@ -386,7 +389,15 @@ class Node:
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
-        return effects + self.pacing.on_steps(event, now)
+        return effects + self._judge_link(now) + self.pacing.on_steps(event, now)
+
+    def _judge_link(self, now: float) -> list[ev.Effect]:
+        """Tell the others if our link is too slow for whole models, and the user if it is too slow for the run."""
+        self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
+        speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
+        self.membership.set_status(has_slow_link=is_link_slow(speed, self.settings.parameters, self._last_bits))
+        per_s = self.progress.while_s(1.0, now) if speed < math.inf else 0.0
+        return self.slow_link.check(speed, 1 / per_s if per_s else math.inf, self.progress.fraction, now)
 
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
@@ -405,21 +416,32 @@ class Node:
         share = pacing.share_with(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
         projects = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (share < 1.0 or projects_momentum)
+        projections, budget = (projects, projects_momentum), pacing.budget
         return self.exchanges.begin(
-            peer, share, pacing.every_s, now, with_momentum, pace.slots, projections=(projects, projects_momentum)
+            peer, share, pacing.every_s, now, with_momentum, pace.slots, projections=projections, budget=budget
         )
 
-    def _offer_whole_model(self, now: float) -> list[ev.Effect]:
-        """Begins an exchange of the final averaging. A small model gets more bits where ranges may still be wide.
+    def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
+        settling, exchanges = self.life.settling, self.exchanges
+        if (peer := self._choose_partner(now, only=settling.partner)) is None:
+            return []
+        if not settling.is_in_pieces:
+            return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
+        bits, slots = self.settings.last_bits, self.pacing.decision.slots
+        usual = self.pacing.share_with(peer) * self.settings.bits / bits
+        if len(exchanges.open_partners()) >= slots or not (share := settling.piece(usual, exchanges.share_under_way)):
+            return []
+        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits)
+
+    @property
+    def _last_bits(self) -> int:
+        """For offers of the whole model at the end. A small model gets more bits where ranges may still be wide.
 
         They are with non-IID data, and in a user's loop, whose learning rate need not fall.
         """
-        if (peer := self._choose_partner(now, only=self.life.settling.partner)) is None:
-            return []
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
         are_wide = self.life.done.is_non_iid or self.settings.has_own_optimizer
-        bits = FINE_BITS if are_wide and is_small else self.settings.last_bits
-        return self.exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, self.life.settling.exchanges), bits=bits)
+        return FINE_BITS if are_wide and is_small else self.settings.last_bits
 
     def _has_like_optimizer(self, peer: bytes) -> bool:
         """Does `peer` average the same of its optimizer as we do? Where members have their own, its status says so."""
@@ -430,11 +452,10 @@ class Node:
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)
-        self.life.settling.on_read(event.peer, event.blocks, event.failed)
-        if event.failed < event.blocks:
-            self.life.settling.on_averaged(event.peer, now, has_answered=True)
-            if self.membership.is_alive(event.peer):  # else the offer has waited for us since before the peer left
-                self.life.alone.on_averaged(now)
+        self.life.settling.on_exchanged(event.peer, event, now)
+        # The offer of a peer that is gone has waited for us since before it left.
+        if event.failed < event.blocks and self.membership.is_alive(event.peer):
+            self.life.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
             self.rate_scale.on_answered(event.share, event.distance)
         return self.exchanges.on_answer_ready(event, self.life.done.steps, now)
@@ -447,11 +468,8 @@ class Node:
         if event.failed < event.blocks:
             self.life.alone.on_averaged(now)
         peer = self.exchanges.peer_of(event.exchange_id)
-        if peer is not None and self.phase == Phase.SETTLING and share == 1.0:
-            if event.failed < event.blocks:
-                self.life.settling.on_averaged(peer, now, has_answered=False)
-            self.life.settling.on_read(peer, event.blocks, event.failed)
-            self.life.settling.on_mixed(event.distance, event.blocks, event.failed)
+        if peer is not None and self.phase == Phase.SETTLING and (share == 1.0 or self.life.settling.is_in_pieces):
+            self.life.settling.on_exchanged(peer, event, now)
         effects = self.exchanges.on_mixed(event, now)
         return effects + self._count_work_of(peer, now) if event.failed < event.blocks else effects
 
@@ -501,12 +519,14 @@ class Node:
             if self.life.final_evaluation.is_over(now) and self.scores.has_told_all:
                 return effects + self.life.on_settled(now)
         elif self.life.settling.exchange_is_due(now):
+            knows = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
+            self.life.settling.choose_form(all(map(knows, self.links.up)))
             if self.life.settling.is_over(self.links.up, now):
                 effects += self.life.on_settled(now)
                 return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
             chance, round_trip_s = self._rng.random(), self.exchanges.round_trip_s
             if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, chance, now):
-                effects += self._offer_whole_model(now)
+                effects += self._offer_for_final_mean(now)
         return effects + self._save_and_report(now)
 
     def _save_and_report(self, now: float) -> list[ev.Effect]:

@@ -112,6 +112,8 @@ class EffectStages:
             return self._replica.offer(
                 effect.exchange_id,
                 effect.fraction,
+                peer=effect.peer,
+                budget=effect.budget,
                 skip_in_flight=effect.skip_in_flight,
                 with_moments=effect.with_momentum,
                 bits=effect.bits,
@@ -133,9 +135,10 @@ class EffectStages:
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, done = mixed
-            share = min(1.0, done.is_followed * (done.blocks - done.failed) * BLOCK / replica.store.exchanged)
+            share = self._share(done.is_followed * (done.blocks - done.failed))
+            measured = share, done.relative_distance, self._share(done.blocks)
             body, counts = self._body(replica.encode_answer(answer)), (done.blocks, done.failed, done.momentum_mixed)
-            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, share, done.relative_distance)
+            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
 
         return [
             _reading(effect, Where.CODEC, lambda _: replica.decode_offer(effect.body)),
@@ -153,10 +156,15 @@ class EffectStages:
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_begun = True
             done = self._replica.apply(exchange_id, answer, effect.peer)
-            return ev.Mixed(exchange_id, done.blocks, done.failed, done.momentum_mixed, done.relative_distance)
+            counts = done.blocks, done.failed, done.momentum_mixed
+            return ev.Mixed(exchange_id, *counts, done.relative_distance, self._share(done.blocks))
 
         decode = _reading(effect, Where.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body))
         return [decode, Stage(self._trainer.store_thread, mix)]
+
+    def _share(self, blocks: int) -> float:
+        """Of the model that is not frozen."""
+        return min(1.0, blocks * BLOCK / self._replica.store.exchanged)
 
     # -- Whole models --------------------------------------------------------------------------------
 

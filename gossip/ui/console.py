@@ -34,6 +34,7 @@ COLOURS = {
     "left": "blue",
 }
 
+FOUND_BY_ALL = ("too few steps", "link too slow")  # kinds of findings that are printed for one node only
 SCALING_SUGGESTION = (
     'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
 )
@@ -212,7 +213,8 @@ class SwarmConsole:
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
         self._line_at = 0.0
-        self._has_suggested_scaling = self._has_said_too_short = False
+        self._has_suggested_scaling = False
+        self._said_once: set[str] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -223,9 +225,8 @@ class SwarmConsole:
 
     def on_event(self, event: Event) -> None:
         self.view.on_event(event)
-        is_too_short = event["event"] == "finding" and event.get("kind") == "too few steps"  # all nodes find the same
-        if event["event"] == "finding" and not (is_too_short and self._has_said_too_short):
-            self._has_said_too_short |= is_too_short
+        if event["event"] == "finding" and event.get("kind") not in self._said_once:
+            self._said_once.update(kind for kind in FOUND_BY_ALL if kind == event.get("kind"))
             self.say(f"{event['node']}: {event['saw']}: {event['means']}. Try: {event['try']}")
         if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
             self._has_suggested_scaling = True

@@ -19,6 +19,7 @@ from gossip.protocol.ending.final_averaging import (
     FinalAveraging,
     exchanges_for,
 )
+from gossip.protocol.interface.events import AnswerReady
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
@@ -44,6 +45,27 @@ def test_a_lonely_node_is_done_at_once(membership: Membership) -> None:
     """There is nobody to agree with."""
     assert settling(membership).is_over([A, B], 0.0)
     assert not FinalAveraging(membership).is_over([A, B], 0.0), "not before it has begun"
+
+
+@pytest.mark.parametrize(("is_slow", "all_know"), [(True, True), (True, False), (False, True)])
+def test_all_average_in_pieces_if_one_link_is_slow(membership: Membership, is_slow: bool, all_know: bool) -> None:
+    """A member of 0.5.0 would take the first piece for the whole model."""
+    machine = settling(membership)
+    membership.on_updates(A, (Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.SETTLING, has_slow_link=is_slow)),), 0.0)
+    machine.choose_form(all_know)
+    assert machine.is_in_pieces is (is_slow and all_know)
+
+
+def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership: Membership) -> None:
+    machine, piece = settling(membership), AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
+    membership.set_status(has_slow_link=True)
+    machine.choose_form(all_know_pieces=True)
+    machine.on_exchanged(A, piece, 0.0)
+    hear(membership, A, Phase.SETTLING)
+    for now in range(5, 50, 5):
+        assert not machine.is_over([A], now)
+        machine.on_exchanged(A, piece, now)
+    assert machine.is_over([A], 45 + 2 * LINGER_S) and not machine.is_cut_short
 
 
 def mix(machine: FinalAveraging, times: int, distance: float = 0.02, blocks: int = 398) -> None:

@@ -99,7 +99,7 @@ def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs
 def test_an_exchange_says_how_many_blocks_gave_momentum() -> None:
     exchanges = Exchanges()
     (pick,) = exchanges.begin(A, 0.5, 1.0, 0.0, with_momentum=True)
-    assert pick == ev.PickBlocks(pick.exchange_id, 0.5, False, with_momentum=True)
+    assert pick == ev.PickBlocks(pick.exchange_id, 0.5, False, with_momentum=True, peer=A)
     exchanges.on_offer_ready(pick.exchange_id, b"body", 4, 0.0)
     (mixed,) = exchanges.on_mixed(ev.Mixed(pick.exchange_id, blocks=9, failed=2, momentum_mixed=6), now=1.0)
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)

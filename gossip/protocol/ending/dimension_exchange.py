@@ -16,18 +16,19 @@ ROUNDS_MIN = 3  # rounding leaves a difference between two models, which each fu
 class DimensionExchange:
     """The partners of one node, round by round. All nodes must be linked with each other, to agree on the numbers."""
 
-    def __init__(self, own: bytes, others: Iterable[bytes], exchanges: int = 1) -> None:
+    def __init__(self, own: bytes, others: Iterable[bytes], exchanges: int = 1, rounds_min: int = ROUNDS_MIN) -> None:
         """own, others: keys. exchanges: how many exchanges the whole model takes."""
         self._keys = sorted({own, *others})
         self._number = self._keys.index(own)
         self._exchanges = self._left = exchanges
+        self._rounds_min = rounds_min
         self._digits = (len(self._keys) - 1).bit_length()
         self.round = 0
         self._skip()
 
     @property
     def is_over(self) -> bool:
-        return self.round >= max(ROUNDS_MIN, self._digits) or not self._digits
+        return self.round >= max(self._rounds_min, self._digits) or not self._digits
 
     @property
     def is_exact(self) -> bool:
@@ -53,9 +54,12 @@ class DimensionExchange:
             return
         self._left -= 1
         if self._left == 0:
-            self._left = self._exchanges
-            self.round += 1
-            self._skip()
+            self.next_round()
+
+    def next_round(self) -> None:
+        self._left = self._exchanges
+        self.round += 1
+        self._skip()
 
     def _skip(self) -> None:
         """Skips rounds without a partner."""

@@ -5,6 +5,10 @@ deploy/experiments/mnist-mlp.toml end at the same accuracy. Where all members ha
 each other, they take turns by a plan (dimension_exchange.py). Otherwise partners are random: while some members still
 train, where links are missing, or once a member of the plan is gone.
 
+An offer holds the whole model, or as much as a message can. On a slow link that would take many seconds, in which
+probes go unanswered, and several rounds would send as much as a short run does. So if one member's link is slow, all
+average *in pieces* of the size that they used in training, and make only the rounds that the mean needs.
+
 Dead members are not waited for, and living ones that have not finished for at most PATIENCE_S. A trainer in the middle
 of a step answers at its end, so that the time of a step comes on top.
 """
@@ -12,9 +16,11 @@ of a step answers at its end, so that the time of a step comes on top.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from gossip.protocol.ending.dimension_exchange import DimensionExchange
+from gossip.protocol.ending.dimension_exchange import ROUNDS_MIN, DimensionExchange
+from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.membership import Membership, is_trained
 
@@ -44,6 +50,9 @@ LINGER_S = 0.3  # and two round trips: how long to stay after our last answer, w
 PATIENCE_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
 DOWNLOADING_MAX = 4  # members that end by downloading each other's models; more send less by averaging in pairs
+SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
+FAILED_PART = 0.25  # of a piece's failed blocks, so many count as done: the others are offered again
+ROUNDING = 1e-9  # of a sum of shares
 SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many times as long as ours
 
 
@@ -55,23 +64,26 @@ class FinalAveraging:
         self.averaged = 0  # exchanges so far
         self.is_cut_short = False  # it has ended at its time limit, with models that differ
         self.by_download = is_streamed  # the trainer computes the mean (loop/means.py), and then calls `release`
+        self.is_in_pieces = False
         self._is_complete = False
         self._is_released, self._averaged_at = False, -math.inf
         self.exchanges = exchanges
         self._membership = membership
         self.began_at = math.inf
         self._step_s = 0.0  # the longest step that may be under way
-        self._completed = 0  # exchanges of the whole model that we began and completed
+        self._completed = 0.0  # exchanges of the whole model that we began and completed
         self._largest = 0  # the largest of these, in blocks
-        self._completed_before: int | None = None  # `_completed` when the last partner stopped training
+        self._completed_before: float | None = None  # `_completed` when the last partner stopped training
         self._next_at = math.inf  # the next check whether an exchange should begin
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._lonely_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
         self._has_strays = False  # blocks that failed in it
+        self._shares: defaultdict[bytes, float] = defaultdict(float)  # of the model, in pieces, by partner
         self._unreadable: set[bytes] = set()  # partners with which many blocks have failed, and some still do
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # of the plan
+        self._takes_turn = False  # we offer the pieces of this round
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
         self._round_trip_s = 0.0
 
@@ -99,6 +111,33 @@ class FinalAveraging:
     def release(self) -> None:
         """The trainer needs the other members no longer."""
         self._is_released = True
+
+    def choose_form(self, all_know_pieces: bool) -> None:
+        """Go on in pieces if a member's link is slow. The form is fixed once all have stopped training."""
+        if self._completed_before is None:
+            statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
+            self.is_in_pieces = all_know_pieces and any(status.has_slow_link for status in statuses)
+
+    def on_exchanged(self, peer: bytes, done: AnswerReady | Mixed, now: float) -> None:
+        """Takes the result of a peer's offer, or of one that we have made for the final averaging."""
+        has_answered = isinstance(done, AnswerReady)
+        if self.is_in_pieces and self.has_begun:
+            self._on_piece(peer, done.offered * (1 - (1 - FAILED_PART) * done.failed / done.blocks), now, has_answered)
+            return
+        if done.failed < done.blocks:
+            self.on_averaged(peer, now, has_answered)
+        self.on_read(peer, done.blocks, done.failed)
+        if not has_answered:
+            self.on_mixed(done.distance, done.blocks, done.failed)
+
+    def _on_piece(self, peer: bytes, share: float, now: float, has_answered: bool) -> None:
+        """Both sides count the pieces between them, also before either has a plan, or has reached their round."""
+        self._shares[peer] += share
+        self.averaged, self._averaged_at = self.averaged + 1, now
+        if has_answered:
+            self._answered_at = now
+        else:
+            self._completed += share * self.exchanges
 
     def on_averaged(self, peer: bytes, now: float, has_answered: bool) -> None:
         """An exchange with `peer` has changed our model. has_answered: the peer began it, and we answered."""
@@ -152,6 +191,8 @@ class FinalAveraging:
         apart_s, self._round_trip_s = min(APART * round_trip_s, APART_MAX_S), round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
             self._exchange_at = now + APART_MAX_S * (0.5 + chance)
+        if self.is_in_pieces:
+            return self._is_piece_due(now)
         if self._plan:
             if self._round < self._plan.round:
                 self._round, self._exchange_at = self._plan.round, self._exchange_at + apart_s
@@ -161,6 +202,22 @@ class FinalAveraging:
             return False
         self._exchange_at = now + apart_s * (0.5 + chance)
         return True
+
+    def _is_piece_due(self, now: float) -> bool:
+        """None is before all have stopped training, since their steps would undo it."""
+        if self._plan is None:
+            return self._completed_before is not None
+        is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= OVERDUE_S + 3 * self._round_trip_s
+        self._takes_turn = self._plan.is_first or self._takes_turn or is_overdue
+        return self._takes_turn and not self._plan.is_over
+
+    def piece(self, usual: float, under_way: float) -> float:
+        """The share of the model for the next piece: the `usual` one, or what the round lacks; 0 if it lacks nothing.
+
+        under_way: the shares of our open offers.
+        """
+        left = 1.0 - self._shares[self.partner] if self.partner else 1.0
+        return max(0.0, min(usual, left - under_way))
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
         """May this node leave? A linked newcomer has until PATIENCE_S to download the model."""
@@ -178,7 +235,8 @@ class FinalAveraging:
         if all(member.status.phase == Phase.DONE for member in others):
             return True
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
-        if now - self.began_at > patience_s and (self.exchanges == 1 or now - self._averaged_at > patience_s):
+        is_single = self.exchanges == 1 and not self.is_in_pieces
+        if now - self.began_at > patience_s and (is_single or now - self._averaged_at > patience_s):
             self.is_cut_short = bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREED
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.
@@ -192,7 +250,11 @@ class FinalAveraging:
         if self._completed_before is None:
             self._completed_before = self._completed
             if len(partners) == sum(map(is_trained, others)):
-                self._plan, self._exchange_at = DimensionExchange(self._membership.key, partners, self.exchanges), now
+                rounds = 1 if self.is_in_pieces else ROUNDS_MIN
+                self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
+                self._exchange_at = now
+        if self.is_in_pieces:
+            return self._are_pieces_done(partners, now)
         are_readable = self._unreadable.isdisjoint(partners)
         if self._plan:
             partner = partners.get(self._plan.partner or b"")
@@ -204,6 +266,26 @@ class FinalAveraging:
         rounds = EXCHANGES if self._distance < AGREED and not self._has_strays else EXCHANGES_MAX
         rounds = rounds if are_readable else 2 * EXCHANGES_MAX
         return self._completed - self._completed_before >= rounds * self.exchanges
+
+    def _are_pieces_done(self, partners: Collection[bytes], now: float) -> bool:
+        """One pass over the model with each partner of the plan; where that is not exact, more with random ones."""
+        while (plan := self._plan) and (partner := plan.partner):
+            share, is_here = self._shares[partner], partner in partners
+            if is_here and share < 1.0 - ROUNDING:
+                return False
+            # A partner that is gone may have counted a few pieces more than we have.
+            self._plan = plan if is_here or share > 0.5 else None
+            self._takes_turn, self._exchange_at = False, now
+            plan.next_round()
+        if self._plan and self._plan.is_exact:
+            return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
+        self._plan = None
+        return self._completed - (self._completed_before or 0.0) >= EXCHANGES * self.exchanges
+
+
+def is_link_slow(bytes_per_s: float, parameters: int, bits: int) -> bool:
+    """Is it too slow for offers of the whole model, with so many bits per parameter?"""
+    return min(BODY_BYTES, parameters * bits / 8) > SLOW_OFFER_S * bytes_per_s
 
 
 def exchanges_for(parameters: int, bits: int) -> int:

@@ -106,6 +106,11 @@ class Exchanges:
         """Shares of the model, added up, in all open exchanges."""
         return sum(begun.fraction for begun in self._begun.values() if not begun.given_up)
 
+    def longest_wait_s(self, now: float) -> float:
+        """Returns the usual round trip, or if that is longer, for how long all open offers have been unanswered."""
+        waits = [now - begun.sent_at for begun in self._begun.values() if begun.sent and not begun.given_up]
+        return max(self.round_trip_s, min(waits, default=0.0))
+
     def share_under_way_with(self, peer: bytes) -> float:
         """Returns the shares of the model, added up, in open exchanges with `peer`."""
         return sum(begun.fraction for begun in self._begun.values() if not begun.given_up and begun.peer == peer)
@@ -156,6 +161,7 @@ class Exchanges:
         slots: int = OPEN_MAX,
         bits: int | None = None,
         projections: tuple[bool, bool] = (False, False),
+        budget: float = math.inf,
     ) -> list[Effect]:
         """Offers `fraction` of the model to `peer` if a slot is free.
 
@@ -176,7 +182,8 @@ class Exchanges:
         )
         timeout_s = self._timeout_s(self._trips.get(peer, self._any_trip))
         self._begun[exchange_id] = _Begun(peer, fraction, now, now + timeout_s)
-        pick = ev.PickBlocks(exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, *projections)
+        form = with_momentum, bits or self._bits, *projections
+        pick = ev.PickBlocks(exchange_id, fraction, skip_in_flight, *form, peer, budget)
         return [*self._evict(), pick]
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:

@@ -106,8 +106,10 @@ class Pacing:
         self._offer_bytes = self._least_bytes  # of an offer of the whole model, as measured; the answer likewise
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
+        self._parameters = settings.parameters
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
+        self._knows_round_trip = False  # in the last decision
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
         self._at_once = 0  # exchanges begun since enough steps were done last
@@ -120,13 +122,31 @@ class Pacing:
         """Time between two exchanges, by their number of steps."""
         return self.decision.every_steps * self.figures.step_s
 
+    @property
+    def link_bytes_per_s(self) -> float:
+        """The upload cap, or the speed of a connection that has met a queue; infinite where neither is known."""
+        return self._bytes_per_s(self.windows.has_queued)
+
+    @property
+    def budget(self) -> float:
+        """Bits per parameter and step that the cap and the congestion windows allow; infinite without a limit."""
+        step_s, bytes_per_s = self.figures.step_s, self._bytes_per_s(self.decision.by_bytes)
+        return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
+
+    def _bytes_per_s(self, is_window_full: bool) -> float:
+        """Our offers and their answers are as many bytes as we send, since peers begin as many exchanges with us."""
+        if not (is_window_full and self._exchanges.round_trip_s):
+            return self.bucket.bytes_per_s
+        return min(self.bucket.bytes_per_s, self.windows.total_bytes / self._exchanges.round_trip_s)
+
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_steps(self, done: ev.StepsDone, now: float) -> list[Effect]:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
-        is_news = self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
+        is_first_trip = self._exchanges.round_trip_s > 0 and not self._knows_round_trip
+        is_news = is_first_trip or self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
         if done.step_s <= 0 or (now < self._reassess_at and not is_news):
             return []
         self._reassess_at = now + self._config.reassess_s
@@ -275,6 +295,7 @@ class Pacing:
             whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
+        self._knows_round_trip = self._exchanges.round_trip_s > 0
         self.windows.burst_s = min(self._burst_max_s, done.step_s)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         step_cpu_s = done.step_cpu_s or done.step_s  # in a user's loop, a pause counts as one long step

@@ -6,6 +6,7 @@ answered, its docstring names the input that answers it. Payload bodies (`bytes`
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -108,6 +109,7 @@ class AnswerReady:
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
     share: float = 0.0  # of the model that was averaged; 0 where we did not follow the peer in full
     distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
+    offered: float = 1.0  # `blocks` as a share of the model
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,7 @@ class Mixed:
     failed: int  # of these, not averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
     distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
+    offered: float = 1.0  # `blocks` as a share of the model
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +326,8 @@ class PickBlocks:
     bits: int = 4  # per parameter
     with_projections: bool = False  # add the low-rank part, if the rule has one
     projects_momentum: bool = False  # that may include the momentum
+    peer: bytes = b"?"  # who will get the offer
+    budget: float = math.inf  # see `gossip.rule.State`
 
 
 @dataclass(frozen=True, slots=True)

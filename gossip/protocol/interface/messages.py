@@ -95,6 +95,7 @@ class Feature(enum.IntEnum):
     LISTS_GREETINGS = 1  # it answers a GreetingsRequest
     INTRODUCES = 2  # it makes introductions, and follows them
     PROJECTIONS = 3  # it reads them in front of an offer (codec/projections.py)
+    ENDS_IN_PIECES = 4  # it follows `Status.has_slow_link`
 
 
 FEATURES = sum(1 << feature for feature in Feature)  # those of this version
@@ -162,6 +163,7 @@ class Status:
     reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
     is_spent: bool = False  # its loop has made all the steps that it may, and waits for the final model
+    has_slow_link: bool = False  # too slow for offers of the whole model (ending/final_averaging.py)
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")

@@ -46,6 +46,7 @@ class SwarmClock:
         self._reported = 0.0  # the same without those that our trainer has probably made since its last report
         self._own_reported = 0  # our own count when `_reported` was computed
         self.run_s = 0.0  # how long the run has gone on, without pauses
+        self.queued_s = 0.0  # how long the others' readings may have waited in full links, which makes them seem late
         self._offset = 0.0  # of the sum: what was done before our clock began to count
         self._correction = 0.0  # of the sum, by the median, so far
         self._own_base = 0
@@ -226,7 +227,8 @@ class SwarmClock:
         median = lower_median((here, *self._read(trained, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         done = swarm_per_s * elapsed_s
-        correction = _correction_to(here, median, DEAD_BAND_S * swarm_per_s + self._under_way(trained), done)
+        dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._under_way(trained)
+        correction = _correction_to(here, median, dead_band, done)
         self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
         reported, self._own_reported = self._offset + self._correction + total, self.speed.samples
         self._reported, self.samples = max(self._reported, reported), max(self.samples, reported + guess)
@@ -286,7 +288,7 @@ class SwarmClock:
         if self._missed_s and (behind_s := lower_median(read) - here) > RUN_DEAD_BAND_S:
             jump_s = min(behind_s, self._missed_s)
             here, self._missed_s = here + jump_s, self._missed_s - jump_s
-        correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S, elapsed_s)
+        correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S + self.queued_s, elapsed_s)
         self.run_s = max(self.run_s, here + correction)
 
     # -- Checkpoints -----------------------------------------------------------------------------------
