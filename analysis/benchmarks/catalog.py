@@ -266,6 +266,18 @@ RULE = Benchmark(
         for title, column in ((name, Column(case, change, "+z.1f")), (f"{name}, MB", Column(case, "MB", ".1f", False)))
     },
 )
+SLOW_LINK_RULE = Benchmark(
+    name="slow-link-ablation",
+    module="slow_link_ablation",
+    code=[*BANDWIDTH.code, *scripts("bench/slow_link_ablation")],
+    may_have_gaps=True,
+    heading="switched off",
+    lines={off: {"off": off} for off in ("nothing", "budget", "outer-momentum", "gradient-size", "same-peer")},
+    columns={
+        "loss": Column({"split": "non-iid"}, "loss", ".3f"),
+        "MB": Column({"split": "non-iid"}, "MB", ".2f", False),
+    },
+)
 DEFENCE = Benchmark(
     name="defence-ablation",
     module="ablation",
