@@ -25,7 +25,7 @@ DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantiss
 NOISE_PERIOD = 1 << 16
 SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
 
-Find = Callable[[int], torch.Tensor | None]  # the tensor with this number, or its second moments
+Find = Callable[[int], "torch.Tensor | None"]  # the tensor with this number, or its second moments
 
 
 class TorchModel:
