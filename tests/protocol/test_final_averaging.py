@@ -19,7 +19,7 @@ from gossip.protocol.ending.final_averaging import (
     FinalAveraging,
     exchanges_for,
 )
-from gossip.protocol.interface.events import AnswerReady
+from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
@@ -60,12 +60,27 @@ def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership
     machine, piece = settling(membership), AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
     membership.set_status(has_slow_link=True)
     machine.choose_form(all_know_pieces=True)
+    hear(membership, A, Phase.TRAINING)
+    machine.on_exchanged(A, piece, 0.0)  # an ordinary offer
+    hear(membership, A, Phase.SETTLING, sequence=2)
     machine.on_exchanged(A, piece, 0.0)
-    hear(membership, A, Phase.SETTLING)
     for now in range(5, 50, 5):
         assert not machine.is_over([A], now)
         machine.on_exchanged(A, piece, now)
     assert machine.is_over([A], 45 + 2 * LINGER_S) and not machine.is_cut_short
+
+
+def test_pieces_begin_without_a_member_that_does_not_stop(membership: Membership) -> None:
+    machine, late = settling(membership), PATIENCE_S + 1
+    membership.set_status(has_slow_link=True)
+    machine.choose_form(all_know_pieces=True)
+    hear(membership, A, Phase.SETTLING)
+    hear(membership, B, Phase.TRAINING)
+    assert not machine.is_over([A, B], 1.0) and not machine.should_exchange(0.1, 0.5, 1.0)
+    for number in range(2 * EXCHANGES):
+        assert not machine.is_over([A, B], late) and machine.should_exchange(0.1, 0.5, late)
+        machine.on_exchanged(A, Mixed(number, blocks=10, failed=0, offered=0.5), late)
+    assert machine.is_over([A, B], late)
 
 
 def mix(machine: FinalAveraging, times: int, distance: float = 0.02, blocks: int = 398) -> None:

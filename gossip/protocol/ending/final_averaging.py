@@ -132,12 +132,14 @@ class FinalAveraging:
 
     def _on_piece(self, peer: bytes, share: float, now: float, has_answered: bool) -> None:
         """Both sides count the pieces between them, also before either has a plan, or has reached their round."""
-        self._shares[peer] += share
-        self.averaged, self._averaged_at = self.averaged + 1, now
-        if has_answered:
-            self._answered_at = now
-        else:
-            self._completed += share * self.exchanges
+        self.averaged += 1
+        self._completed += 0.0 if has_answered else share * self.exchanges
+        member = self._membership.members.get(peer)
+        # The offers of a member that still trains are no pieces, and nobody keeps us here for ever.
+        if member is not None and member.status.phase == Phase.SETTLING and self._shares[peer] < EXCHANGES_MAX:
+            self._shares[peer] += share
+            self._averaged_at = now
+            self._answered_at = now if has_answered else self._answered_at
 
     def on_averaged(self, peer: bytes, now: float, has_answered: bool) -> None:
         """An exchange with `peer` has changed our model. has_answered: the peer began it, and we answered."""
@@ -204,7 +206,7 @@ class FinalAveraging:
         return True
 
     def _is_piece_due(self, now: float) -> bool:
-        """None is before all have stopped training, since their steps would undo it."""
+        """None is while we wait for others to stop training, since their steps would undo it."""
         if self._plan is None:
             return self._completed_before is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= OVERDUE_S + 3 * self._round_trip_s
@@ -234,6 +236,8 @@ class FinalAveraging:
         patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
         if all(member.status.phase == Phase.DONE for member in others):
             return True
+        if self.is_in_pieces and self._completed_before is None and now - self.began_at > patience_s:
+            self._completed_before, self._averaged_at = self._completed, now  # begin without those that still train
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
         is_single = self.exchanges == 1 and not self.is_in_pieces
         if now - self.began_at > patience_s and (is_single or now - self._averaged_at > patience_s):
@@ -245,7 +249,8 @@ class FinalAveraging:
         self._lonely_since = math.inf if partners else min(self._lonely_since, now)
         if not partners:
             return now - self._lonely_since >= LONELY_S
-        if any(member.status.phase != Phase.SETTLING for member in partners.values()):
+        waits_for_all = self._completed_before is None or not self.is_in_pieces
+        if waits_for_all and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
         if self._completed_before is None:
             self._completed_before = self._completed
