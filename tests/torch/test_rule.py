@@ -52,7 +52,7 @@ class Unrounded(Group):
         self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
 
 
-POLICY = PolicyConfig(rule=InTurn(codec=Float32()))
+POLICY = PolicyConfig(rule=InTurn(codec=Float32(), distance_full=0.02))
 
 
 class Twins:
@@ -74,6 +74,7 @@ class Twins:
         self.loop = LoopTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
+            trainer.replica.outer._levels = np.zeros((trainer.replica.store.blocks, 256), np.int32)
             trainer.begin(0)
             trainer.set_progress(0.0, 1 / STEPS)
 
@@ -95,10 +96,12 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
     """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
     monkeypatch.setattr("gossip.loop.model_sync.SQUARES_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", Unrounded)
+    monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)  # anchors are as good as unrounded too
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
     labels = np.arange(200, dtype=np.uint16) % 10
     members = [Twins(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
     start, policy, rates, corrected = members[0].built_in.x.copy(), members[0].loop.policy, [], 0
+    momenta = []
     for step in range(STEPS):
         for member in members:
             member.step()
@@ -106,6 +109,7 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
             exchange(pair[step % 2], pair[1 - step % 2], 0.25, moments=optimizer == "adamw" and step % 3 == 2)
         for member in members:
             member.loop.sync.sync_now()
+        momenta.append(policy.outer_momentum)
         rates.append(policy.rate_factor())
         corrected += policy.controls.renormalisation > 0 and policy.controls.rank > 1
     for member in members:
@@ -113,7 +117,7 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
         expected = member.built_in.x[: found.size]
         # The kernels round the strength of renormalisation to hundredths.
         assert np.linalg.norm(found - expected) < 5e-3 * np.linalg.norm(expected - start[: found.size])
-    assert corrected > STEPS / 3
+    assert corrected > STEPS / 3 and max(momenta) > 0.1
     assert min(rates) < 1.0 and (max(rates) > 1.0) == (optimizer == "adamw")
 
 
