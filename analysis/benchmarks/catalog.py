@@ -270,7 +270,6 @@ SLOW_LINK_RULE = Benchmark(
     name="slow-link-ablation",
     module="slow_link_ablation",
     code=[*BANDWIDTH.code, *scripts("bench/slow_link_ablation")],
-    may_have_gaps=True,
     heading="switched off",
     lines={off: {"off": off} for off in ("nothing", "budget", "outer-momentum", "gradient-size", "same-peer")},
     columns={

@@ -1,7 +1,7 @@
 """Tells a member early if its link is too slow for joining to help, and what would.
 
 What counts is how often the link can average the whole model in the whole run. With IID data, members that do so only
-once or twice end about where one machine alone would (analysis/RESULTS.md, "Bandwidth").
+once or twice end about where one machine alone would (analysis/bench/bandwidth.py --bits 0.005).
 """
 
 from __future__ import annotations
