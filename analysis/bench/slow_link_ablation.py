@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
+from unittest import mock
 
 import bandwidth
 import numpy as np
 from bandwidth_setting import Setting
 
+from gossip.protocol.exchanging.pacing import Pacing
 from gossip.rule import Rule, State
 from gossip.rule.layout import Floats
 
@@ -16,6 +19,17 @@ class AnyPeer(Rule):
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
         return drift * state.candidates._replace(is_same_peer=np.zeros(drift.size, np.bool_)).weights()
+
+
+class AnyTurn(Rule):
+    def offer(self, state: State, drift: Floats) -> Floats:
+        assert state.candidates is not None
+        return drift * state.candidates._replace(out_of_turn=1.0).weights()
+
+
+class FullMomentum(Rule):
+    def momentum(self, state: State, progress: float) -> float:
+        return self.outer_momentum if super().momentum(state, progress) else 0.0
 
 
 class AnyGradient(Rule):
@@ -34,6 +48,10 @@ WITHOUT = {
     "nothing": Rule(),
     "budget": WithoutBudget(),
     "outer-momentum": Rule(outer_momentum=0),
+    "its-schedule": FullMomentum(),
+    "second-moments": Rule(second_moments=0),
+    "compact-offers": Rule(),
+    "turns": AnyTurn(),
     "gradient-size": AnyGradient(),
     "same-peer": AnyPeer(),
 }
@@ -42,4 +60,5 @@ WITHOUT = {
 def figures(seed: int, off: str, split: str) -> dict[str, float]:
     """One run of the benchmark: the transformer of bandwidth.py, at 0.025 bits."""
     setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
-    return bandwidth.measure(setting, WITHOUT[off], {})
+    with mock.patch.object(Pacing, "saves_bytes", False) if off == "compact-offers" else nullcontext():
+        return bandwidth.measure(setting, WITHOUT[off], {})

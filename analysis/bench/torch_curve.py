@@ -61,7 +61,14 @@ class Peer:
         ours = self.loop.replica
         with_moments = (self._since_moments + 1) * ours.policy.controls.second_moments >= 1.0
         self._since_moments = 0 if with_moments else self._since_moments + 1
-        done = exchange(ours, partner.loop.replica, share, (self.key, partner.key), with_moments=with_moments)
+        done = exchange(
+            ours,
+            partner.loop.replica,
+            share,
+            (self.key, partner.key),
+            with_moments=with_moments,
+            with_square_means=True,
+        )
         for each in (self, partner):
             each.loop.sync.sync_now()
         return 0 if done is None else len(done.offer) + len(done.answer)

@@ -271,7 +271,21 @@ SLOW_LINK_RULE = Benchmark(
     module="slow_link_ablation",
     code=[*BANDWIDTH.code, *scripts("bench/slow_link_ablation")],
     heading="switched off",
-    lines={off: {"off": off} for off in ("nothing", "budget", "outer-momentum", "gradient-size", "same-peer")},
+    may_have_gaps=True,
+    lines={
+        off: {"off": off}
+        for off in (
+            "nothing",
+            "budget",
+            "compact-offers",
+            "outer-momentum",
+            "its-schedule",
+            "second-moments",
+            "turns",
+            "gradient-size",
+            "same-peer",
+        )
+    },
     columns={
         "loss": Column({"split": "non-iid"}, "loss", ".3f"),
         "MB": Column({"split": "non-iid"}, "MB", ".2f", False),

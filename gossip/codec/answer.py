@@ -1,22 +1,24 @@
 """Encodes an answer, the second half of an exchange: the update of both sides. About 90 bytes per block at 4 bits.
 
 The displacements are small whole numbers, called levels. They are sent as bit planes of their magnitudes, the higher of
-which lz4 shrinks, and one sign bit for each level that is not 0. Blocks that the responder could not read have no
-levels.
+which lz4 shrinks, and one sign bit for each level that is not 0. The answer to a compact offer has them in a
+Huffman code instead. Blocks that the responder could not read have no levels.
 """
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass
 
 import numpy as np
 
 from gossip.codec.bits import bytes_for_bits, pack_bits, take_bits, take_packed_bits, take_quantised, take_range_codes
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
-from gossip.codec.momentum import Momentum, momentum_parts, take_momentum
+from gossip.codec.momentum import BlockMoments, momentum_parts, take_momentum
 from gossip.codec.offer import Offered
 from gossip.kernels import bit_packing
 from gossip.kernels.blocks import BLOCK
+from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,24 +36,60 @@ class Answer:
     range_codes: np.ndarray  # uint8[n], 1..RANGE_CODE_MAX: the responder's own ranges
     failed: np.ndarray  # bool[n]: refused or not readable; both sides leave these blocks as they are
     levels: np.ndarray  # int8[n * BLOCK], half steps of the offer, |level| < 2^(bits - 1); 0 on failed blocks
-    momentum: Momentum | None = None  # if asked for: the responder's before it was mixed, for blocks that did not fail
+    momentum: BlockMoments | None = (
+        None  # if asked for: the responder's before it was mixed, for blocks that did not fail
+    )
     copies: Copies | None = None  # of the blocks that the offer asks for, which count as failed; None if there are none
     bits: int = 4  # the offer's
+    is_compact: bool = False  # likewise
 
 
 def encode_answer(answer: Answer) -> Encoded:
     """Answer -> body."""
     levels = answer.levels.reshape(-1, BLOCK).compress(~answer.failed, axis=0).ravel()
-    magnitudes, signs = np.empty((answer.bits - 1, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
-    signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
     return join(
         Part("failed_bitmap", pack_bits(answer.failed)),
         Part("ranges", answer.range_codes.tobytes()),
-        *(Part(f"plane_{bit}", plane.tobytes()) for bit, plane in enumerate(magnitudes)),
-        Part("signs", signs[:signs_bytes].tobytes(), is_uniform=True),
+        *(_coded_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
         *_copied_parts(answer.copies),
         *momentum_parts(answer.momentum),
     )
+
+
+def _plane_parts(levels: np.ndarray, bits: int) -> tuple[Part, ...]:
+    magnitudes, signs = np.empty((bits - 1, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
+    signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
+    planes = (Part(f"plane_{bit}", plane.tobytes()) for bit, plane in enumerate(magnitudes))
+    return *planes, Part("signs", signs[:signs_bytes].tobytes(), is_uniform=True)
+
+
+def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
+    planes = [reader.take(f"plane_{bit}", count // 8) for bit in range(bits - 1)]
+    magnitudes = np.frombuffer(bytearray().join(planes), np.uint8).reshape(len(planes), count // 8)
+    signs = np.frombuffer(take_packed_bits(reader, "signs", bit_packing.count_nonzero(magnitudes)), np.uint8)
+    levels = np.empty(count, np.int8)
+    bit_packing.unpack(magnitudes, signs, levels)
+    return levels
+
+
+def _coded_parts(levels: np.ndarray) -> tuple[Part, ...]:
+    """Raw deflate (RFC 1951) without repeated strings, which random levels do not have."""
+    coder = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    return (Part("levels", coder.compress(levels.tobytes()) + coder.flush(), is_uniform=True),)
+
+
+def _take_coded(reader: Reader, count: int, bits: int) -> np.ndarray:
+    coded, decoder = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX)), zlib.decompressobj(-zlib.MAX_WBITS)
+    try:
+        levels = np.frombuffer(bytearray(decoder.decompress(coded, count + 1)), np.int8)
+    except zlib.error as error:
+        raise malformed(f"levels: not deflate ({error})") from error
+    if levels.size != count or not decoder.eof or decoder.unused_data:
+        raise malformed(f"levels: expected exactly {count}")
+    most = 2 ** (bits - 1) - 1
+    if not -most <= levels.min(initial=0) <= levels.max(initial=0) <= most:
+        raise malformed(f"levels: expected -{most} to {most}")
+    return levels
 
 
 def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
@@ -71,15 +109,11 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     if (lost := offered.lost) and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
-    planes = [reader.take(f"plane_{bit}", coordinates // 8) for bit in range(offered.bits - 1)]
-    magnitudes = np.frombuffer(bytearray().join(planes), np.uint8).reshape(len(planes), coordinates // 8)
-    signs = np.frombuffer(take_packed_bits(reader, "signs", bit_packing.count_nonzero(magnitudes)), np.uint8)
+    levels = (_take_coded if offered.is_compact else _take_planes)(reader, coordinates, offered.bits)
     copies = Copies(*take_quantised(reader, "copied", lost)) if lost else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
-    levels = np.empty(coordinates, np.int8)
-    bit_packing.unpack(magnitudes, signs, levels)
     if coordinates < blocks_offered * BLOCK:
         mixed, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
         levels.reshape(-1, BLOCK)[~failed] = mixed.reshape(-1, BLOCK)
-    return Answer(range_codes, failed, levels, momentum, copies, offered.bits)
+    return Answer(range_codes, failed, levels, momentum, copies, offered.bits, offered.is_compact)

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from gossip.codec.bits import pack_bits, take_bits
 from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
 from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
-from gossip.codec.momentum import MOMENTUM_BLOCK_BYTES, Momentum, momentum_parts, take_momentum
+from gossip.codec.momentum import MOMENTUM_BLOCK_BYTES, BlockMoments, momentum_parts, take_momentum
 from gossip.codec.offer import BYTES_FOR_BLOCKS, blocks_part, take_blocks
 from gossip.errors import PeerError, SpecError
 from gossip.kernels import exchange
@@ -115,7 +115,7 @@ class _Offered(NamedTuple):
 class _Offer(NamedTuple):
     blocks: Blocks
     payload: bytes
-    momentum: Momentum | None
+    momentum: BlockMoments | None
 
     @property
     def offered(self) -> _Offered:
@@ -126,7 +126,7 @@ class _Answer(NamedTuple):
     failed: Mask  # bool[n]
     dropped: Mask  # bool[n, BLOCK]
     payload: bytes
-    momentum: Momentum | None
+    momentum: BlockMoments | None
     update: Rows  # what the responder has added; not sent
 
 
@@ -145,7 +145,7 @@ class _Coder(Coder):
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
         exchange.measure(x, self._ref, blocks, np.zeros_like(drift), drift, blocks)
 
-    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> _Offer:
+    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> _Offer:
         payload = self._codec.offer(x.reshape(-1, BLOCK)[blocks], self._rng)
         return _Offer(blocks, self._checked("offer", payload, blocks.size), momentum)
 
@@ -158,7 +158,7 @@ class _Coder(Coder):
         update = self._update_in(payload, len(values))
         return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(notes=(payload, update))
 
-    def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: Momentum | None, peer: bytes) -> _Answer:
+    def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> _Answer:
         payload, update = applied.notes
         dropped = applied.levels != update
         dropped[~applied.levels.any(1)] = True  # whole blocks compress better

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded
-from gossip.codec.momentum import Momentum
+from gossip.codec.momentum import BlockMoments
 
 Vector = NDArray[np.float32]
 Blocks = NDArray[np.int32]  # numbers of blocks, ascending
@@ -44,7 +44,7 @@ class AnyOffered(Protocol):
 
 class AnyOffer(AnyOffered, Protocol):
     @property
-    def momentum(self) -> Momentum | None: ...
+    def momentum(self) -> BlockMoments | None: ...
     @property
     def offered(self) -> AnyOffered: ...
 
@@ -53,7 +53,7 @@ class AnyAnswer(Protocol):
     @property
     def failed(self) -> Mask: ...
     @property
-    def momentum(self) -> Momentum | None: ...
+    def momentum(self) -> BlockMoments | None: ...
 
 
 class Applied(NamedTuple):
@@ -87,14 +87,14 @@ class Coder(ABC):
         """Write |x - ref|^2 of these blocks to drift, float32[all blocks]; -1 for one that cannot be offered."""
 
     @abstractmethod
-    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> AnyOffer: ...
+    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> AnyOffer: ...
 
     @abstractmethod
     def respond(self, x: Vector, offer: Any, unmoved: Mask) -> Applied:
         """Move x half way to the offer, except in `unmoved` blocks. May raise PeerError before x changes."""
 
     @abstractmethod
-    def answer(self, x: Vector, offer: Any, applied: Applied, momentum: Momentum | None, peer: bytes) -> AnyAnswer:
+    def answer(self, x: Vector, offer: Any, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> AnyAnswer:
         """The answer that tells exactly what has stayed of `respond`'s update."""
 
     @abstractmethod
@@ -114,6 +114,10 @@ class Coder(ABC):
     @abstractmethod
     def decode_answer(self, body: bytes, offered: Any) -> AnyAnswer:
         """Raises PeerError."""
+
+    def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> AnyOffer:
+        """Like `offer`, in a form that takes fewer bytes and more CPU time, if the codec has one."""
+        return self.offer(x, blocks, bits, momentum)
 
     # -- For a coder with state ----------------------------------------------------------------------
 

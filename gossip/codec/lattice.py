@@ -7,7 +7,7 @@ arithmetic, offer.py and answer.py the bytes.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -16,13 +16,16 @@ from numpy.typing import NDArray
 from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.body import Encoded
 from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
-from gossip.codec.momentum import Momentum
+from gossip.codec.momentum import BlockMoments
 from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, encode_offer, offer_blocks_max
 from gossip.codec.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks
-from gossip.kernels import exchange
+from gossip.kernels import exchange, syndromes
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES, range_codes
-from gossip.protocol.interface.messages import DEFAULT_CODEC
+from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
+
+# Of the ranges in a compact offer that sends 3 bits, which can be read only within about 0.7 of its range.
+WIDER = np.float32(2**0.5)
 
 
 @dataclass(frozen=True)
@@ -70,10 +73,19 @@ class LatticeCoder(Coder):
     def lost_blocks(self) -> NDArray[np.int64]:
         return self._unreadable.blocks()
 
-    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: Momentum | None) -> Offer:
+    def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> Offer:
+        return self._offer(x, blocks, self.ranges[blocks], bits, momentum)
+
+    def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> Offer:
+        if bits not in COMPACT_BITS:
+            return self.offer(x, blocks, bits, momentum)
+        ranges = self.ranges[blocks] * WIDER if bits == COMPACT_BITS[0] else self.ranges[blocks]
+        return replace(self._offer(x, blocks, ranges, bits, momentum), is_compact=True)
+
+    def _offer(self, x: Vector, blocks: Blocks, ranges: Vector, bits: int, momentum: BlockMoments | None) -> Offer:
         codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
-        symbols = np.empty(blocks.size * BLOCK, np.uint8)
-        exchange.encode(x, self._rows_of(blocks), self.ranges, bits, blocks, codes, checks, symbols)
+        symbols, places = np.empty(blocks.size * BLOCK, np.uint8), np.arange(blocks.size, dtype=np.int32)
+        exchange.encode(x, self._rows_of(blocks), ranges, bits, places, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
             codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
         return Offer(blocks, codes, checks, symbols, momentum, bits)
@@ -81,18 +93,22 @@ class LatticeCoder(Coder):
     def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
         n, before = offer.blocks.size, self.ranges.take(offer.blocks)
         levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
+        rows, checks, symbols = self._rows_of(offer.blocks), offer.checks, offer.symbols
+        if offer.syndromes is not None:
+            checks, symbols = checks.copy(), symbols.copy()
+            syndromes.restore(x, rows, offer.bits, offer.range_codes, offer.syndromes, checks, symbols)
         sums = exchange.answer(
-            x, self._ref, self._rows_of(offer.blocks), self.ranges, self.median, offer.bits,
-            offer.blocks, offer.range_codes, offer.checks, offer.symbols, unmoved, levels, codes, failed,
+            x, self._ref, rows, self.ranges, self.median, offer.bits,
+            offer.blocks, offer.range_codes, checks, symbols, unmoved, levels, codes, failed, offer.is_compact,
         )  # fmt: skip
         by = displacement(offer.range_codes, offer.bits, 1)
         return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)
 
-    def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: Momentum | None, peer: bytes) -> Answer:
+    def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
         self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
         _, codes = applied.notes
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
-        return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits)
+        return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
 
     def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
         before, levels = self.ranges.take(offered.blocks), answer.levels.copy()

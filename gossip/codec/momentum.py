@@ -1,7 +1,8 @@
-"""Encodes the momentum that an offer or an answer may carry behind its blocks: at most 65 bytes per block.
+"""Encodes the optimizer's moments that an offer or an answer may carry behind its blocks.
 
-Momentum takes the last four parts of a body. A body that ends before them has none, so no flag is needed. The length of
-each part follows from the number of blocks.
+SGD's momentum takes the last four parts of a body, and at most 65 bytes per block. Adam's second moments take an empty
+part and one more, with 8 bytes per block. A body that ends before these has no moments, so no flag is needed. The
+length of each part follows from the number of blocks.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from gossip.kernels.momentum import BLOCK_BYTES
 
 KEY = struct.Struct("<Q")
 MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
+GROUPS = 8  # of consecutive values in a block, each with one mean of its second moments
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +38,26 @@ class Momentum:
         return Momentum(self.key, self.codes[chosen], signs, outer)
 
 
-def momentum_parts(momentum: Momentum | None) -> tuple[Part, ...]:
-    """The last parts of a body; none without momentum."""
+@dataclass(frozen=True, slots=True)
+class SquareMeans:
+    """n blocks of one node's second moments, as `gossip.mixing.second_moments` writes them."""
+
+    codes: np.ndarray  # uint8[n, GROUPS], 0..RANGE_CODE_MAX
+
+    def only(self, chosen: np.ndarray) -> SquareMeans:
+        """The means of the blocks for which chosen, bool[n], is true."""
+        return SquareMeans(self.codes[chosen])
+
+
+BlockMoments = Momentum | SquareMeans
+
+
+def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
+    """The last parts of a body; none without moments."""
     if momentum is None:
         return ()
+    if isinstance(momentum, SquareMeans):
+        return Part("square_means", b"", is_uniform=True), Part("square_means", momentum.codes.tobytes())
     return (
         Part("momentum_key", KEY.pack(momentum.key), is_uniform=True),
         Part("momentum_scales", momentum.codes.tobytes()),
@@ -48,10 +66,13 @@ def momentum_parts(momentum: Momentum | None) -> tuple[Part, ...]:
     )
 
 
-def take_momentum(reader: Reader, blocks: int) -> Momentum | None:
-    """Momentum of so many blocks at the end of a body; None if the body has none. Raises PeerError("DECODE_FAILED")."""
+def take_momentum(reader: Reader, blocks: int) -> BlockMoments | None:
+    """Moments of so many blocks at the end of a body; None if the body has none. Raises PeerError("DECODE_FAILED")."""
     if blocks == 0 or not reader.has_more:
         return None
+    if reader.next_bytes == 0:
+        reader.take("square_means", 0)
+        return SquareMeans(take_range_codes(reader, blocks * GROUPS, least=0, kind="square_means").reshape(-1, GROUPS))
     (key,) = KEY.unpack(reader.take("momentum_key", KEY.size))
     codes = take_range_codes(reader, blocks, least=0, kind="momentum_scales")
     signs = take_array(reader, "momentum_signs", blocks * BLOCK_BYTES, "u1")

@@ -3,6 +3,10 @@
 A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. Every block of the model takes one
 more bit. The number of bits per parameter follows from the length of the symbols.
 
+A *compact* offer replaces the highest bit of all symbols by 4 bytes for each block
+(kernels/syndromes.py), and gets a Huffman-coded answer. That saves a fifth of the bytes, for more CPU time. An empty
+part in place of the symbols marks it.
+
 An offer is one body, of 1 MiB at most. More of a large model is offered in several exchanges, each with an id of its
 own. So nothing has to be reassembled, and a lost message costs its own blocks only.
 """
@@ -23,9 +27,10 @@ from gossip.codec.bits import (
     take_symbols,
 )
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
-from gossip.codec.momentum import MOMENTUM_BLOCK_BYTES, Momentum, momentum_parts, take_momentum
+from gossip.codec.momentum import MOMENTUM_BLOCK_BYTES, BlockMoments, momentum_parts, take_momentum
+from gossip.kernels import syndromes
 from gossip.kernels.blocks import BLOCK
-from gossip.protocol.interface.messages import BODY_BYTES_MAX
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, COMPACT_BITS
 
 MODEL_BLOCKS_MAX = 1 << 20  # 268 million parameters; the bitmap alone is then 128 KiB of every body
 SLICE_BLOCKS = 1 << 15  # of a larger model, an offer names its first block, and has a bitmap of so many from there
@@ -47,6 +52,7 @@ class Offered:
     range_codes: np.ndarray  # uint8[n]
     bits: int
     with_momentum: bool
+    is_compact: bool = False
 
     @property
     def lost(self) -> int:
@@ -62,12 +68,14 @@ class Offer:
     range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0: i has lost this block and asks for j's, see `Copies`
     checks: np.ndarray  # uint16[n]
     symbols: np.ndarray  # uint8[n * BLOCK], below 2^bits
-    momentum: Momentum | None = None  # i's, for these blocks; asks for j's in return
-    bits: int = 4  # per parameter, one of BITS
+    momentum: BlockMoments | None = None  # i's, for these blocks; asks for j's in return
+    bits: int = 4  # per parameter, one of BITS or of COMPACT_BITS
+    is_compact: bool = False
+    syndromes: np.ndarray | None = None  # uint32[n] in a compact offer as received, whose symbols lack the highest bit
 
     @property
     def offered(self) -> Offered:
-        return Offered(self.blocks, self.range_codes, self.bits, self.momentum is not None)
+        return Offered(self.blocks, self.range_codes, self.bits, self.momentum is not None, self.is_compact)
 
 
 def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
@@ -101,9 +109,25 @@ def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
     return join(
         blocks_part(offer.blocks, n_blocks),
         Part("ranges", offer.range_codes.tobytes()),
-        Part("checks", offer.checks.astype("<u2").tobytes(), is_uniform=True),
-        Part("symbols", pack_symbols(offer.symbols, offer.bits), is_uniform=True),
+        *_symbol_parts(offer),
         *momentum_parts(offer.momentum),
+    )
+
+
+def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
+    """The checks, the syndromes of a compact offer, and the symbols."""
+    checks, symbols, sent = offer.checks.copy(), offer.symbols, offer.bits
+    between: list[Part] = []
+    if offer.is_compact:
+        parities = np.empty(offer.blocks.size, np.uint32)
+        syndromes.compute(symbols, offer.bits, parities, checks)
+        between = [Part("syndromes", raw, is_uniform=True) for raw in (b"", parities.astype("<u4").tobytes())]
+        sent -= 1
+        symbols = symbols & np.uint8(2**sent - 1)
+    return (
+        Part("checks", checks.astype("<u2").tobytes(), is_uniform=True),
+        *between,
+        Part("symbols", pack_symbols(symbols, sent), is_uniform=True),
     )
 
 
@@ -118,12 +142,17 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
     if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
         raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
-    bits, rest = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
-    if bits not in BITS or rest:
-        raise malformed(f"symbols: {reader.next_bytes} bytes for {blocks.size} blocks, expected {BITS} bits each")
-    symbols = take_symbols(reader, "symbols", blocks.size * BLOCK, bits)
+    given = None
+    if is_compact := reader.has_more and reader.next_bytes == 0:
+        reader.take("syndromes", 0)
+        given = take_array(reader, "syndromes", blocks.size, "<u4")
+    expected = tuple(bits - 1 for bits in COMPACT_BITS) if is_compact else BITS
+    sent, rest = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
+    if sent not in expected or rest:
+        raise malformed(f"symbols: {reader.next_bytes} bytes for {blocks.size} blocks, expected {expected} bits each")
+    symbols, bits = take_symbols(reader, "symbols", blocks.size * BLOCK, sent), sent + 1 if is_compact else sent
     momentum = take_momentum(reader, blocks.size)
     reader.end()
     if blocks.size > offer_blocks_max(bits, momentum is not None):
         raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
-    return Offer(blocks, range_codes, checks, symbols, momentum, bits)
+    return Offer(blocks, range_codes, checks, symbols, momentum, bits, is_compact, given)

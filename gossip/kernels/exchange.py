@@ -60,6 +60,9 @@ _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums 
 # A whole number within 2^51 plus this float64 has the number's lowest 32 bits as its own lowest 32.
 _WHOLE = 1.5 * 2.0**52
 
+SMALL_SHARE_USUAL = 1 / 3  # of gaps below half a step, where differences are Gaussian and the range suits them
+DEAD_ZONE_SLOPE = 0.7
+
 
 @kernel
 def measure(x, ref, rows, ranges, drift, blocks):
@@ -140,16 +143,29 @@ def read(y, row, symbols, n, per_step, modulus, turns, gaps):
         turns[c] = low_bits(turn)
 
 
+@kernel
+def dead_zone(gaps):
+    """By how many steps gaps are shortened before they are rounded: up to 0.47, the more of them are below half a step.
+
+    Where most true differences are far below a step, a gap just above half a step is mostly the offer's rounding error.
+    Following it would put two members further apart than they were.
+    """
+    small = np.int32(0)
+    for c in range(BLOCK):
+        small = np.int32(small + (abs(gaps[c]) < 0.5))
+    return DEAD_ZONE_SLOPE * max(0.0, small / BLOCK - SMALL_SHARE_USUAL)
+
+
 @kernel(fastmath={"reassoc", "contract"})
-def halve(gaps, modulus, levels, n):
+def halve(gaps, modulus, towards_zero, levels, n):
     """Write levels[n]: half of each gap, in half steps, rounded and clipped to |level| < 2^(bits - 1).
 
-    Returns the sum of gap^2.
+    towards_zero: by how many steps each gap is shortened first, below 0.5. Returns the sum of gap^2.
     """
     squares, level_max = 0.0, np.int32(0.5 * modulus - 1)
     for c in range(BLOCK):
         gap = gaps[c]
-        level = np.int32(np.floor(gap + 0.5))
+        level = np.int32(np.floor(gap - math.copysign(towards_zero, gap) + 0.5))
         levels[n, c] = min(max(level, -level_max), level_max)
         squares += gap * gap
     return squares
@@ -165,7 +181,23 @@ def large_share(levels, n, modulus):
 
 
 @kernel
-def answer(y, ref, rows, ranges, median, bits, blocks, codes, checks, symbols, still, levels, answer_codes, failed):
+def answer(
+    y,
+    ref,
+    rows,
+    ranges,
+    median,
+    bits,
+    blocks,
+    codes,
+    checks,
+    symbols,
+    still,
+    levels,
+    answer_codes,
+    failed,
+    sparing=False,
+):
     """Read the offered blocks relative to our own y, move y half way, in place, and return by how much.
 
     Of all integers that are q mod M = 2^bits the one nearest to y / s is taken: k' = q + M round((y / s - q) / M). It
@@ -179,6 +211,7 @@ def answer(y, ref, rows, ranges, median, bits, blocks, codes, checks, symbols, s
 
     y, ref: float32[dim]; ranges: float32[all blocks]: changed on these blocks. median: our median range.
     blocks, rows: int32[n]; codes: uint8[n]; checks: uint16[n]; symbols: uint8[n * BLOCK]: the offer. still: bool[n].
+    sparing: whether small gaps are rounded towards 0, see `dead_zone`.
     Overwritten: levels int8[n * BLOCK], 0 on failed blocks; answer_codes uint8[n], our new ranges; failed bool[n].
     Returns (failed blocks, refused among them, sum of (s k' - y)^2, of y^2, of displacement^2, over mixed blocks).
     """
@@ -207,7 +240,7 @@ def answer(y, ref, rows, ranges, median, bits, blocks, codes, checks, symbols, s
             if readable and not refused:
                 size = range_after_failure(size, message, ceiling)
         else:
-            gap_squares += step * step * halve(gaps, modulus, levels, n)
+            gap_squares += step * step * halve(gaps, modulus, dead_zone(gaps) if sparing else 0.0, levels, n)
             size = next_range(size, message, large_share(levels, n, modulus), floor, ceiling)
             if still[n]:
                 levels[n] = 0

@@ -30,7 +30,7 @@ class Projecting:
         self.low_rank = LowRank(policy.layout.tensors, seed)
         self._x, self._store, self._policy = store.x, store, policy
         self._momentum = found if isinstance(found := store.moments, np.ndarray) else None
-        self._are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
+        self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)  # with each tensor's next projections
         self._open: dict[int, Subspace] = {}  # by exchange id
         self._paid_at = 0.0  # our step from which the link's budget allows more projections
 
@@ -38,11 +38,10 @@ class Projecting:
     def is_active(self) -> bool:
         return bool(self._policy.controls.rank and self._policy.layout.tensors)
 
-    def takes_second_moments(self) -> bool:
-        """Send their factors with the next offers. False if the model has none, or a tensor is too large for that."""
-        can = self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
-        self._are_factors_due[:] = can
-        return can
+    @property
+    def has_factors(self) -> bool:
+        """Whether offers can carry those of Adam's second moments: not if a tensor is too large for that."""
+        return self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
 
     def offer(self, exchange_id: int, blocks: int, awaited: int, with_momentum: bool) -> bytes:
         """For an offer of so many blocks; may be empty. awaited: other offers of ours that are unanswered."""
@@ -55,8 +54,8 @@ class Projecting:
         weights = policy.config.rule.weights(awaited, policy.rule_state.round_trip)
         sent = momentum if with_momentum and weights[1] else None
         first, count, _ = group.key
-        factors = self._factors(group) if self._are_factors_due[first] else b""
-        self._are_factors_due[first : first + count] = False
+        factors = self._factors(group) if self.are_factors_due[first] else b""
+        self.are_factors_due[first : first + count] = False
         data, subspace = self.low_rank.offer(x, movement, sent, group, weights, factors)
         self._open[exchange_id] = subspace
         # Steps since the last offer count too, up to as many as this one costs.

@@ -5,7 +5,7 @@
 
 The responder moves half way to the offered blocks, and answers with that update. The offerer subtracts it exactly once,
 however late it comes, so the sum of both models is kept. The codec computes the update, the defence may drop some of
-it, and the rule sees what is left (policy.py). Then each side adds its outer momentum, which is like a step of its own.
+it, and the rule sees what is left (policy.py). Each side first adds its outer momentum, like a step of its own.
 
 Moments and low-rank projections (projecting.py) travel with the blocks, and count only if the defence has accepted
 those. Each side moves towards the moments that the other had when it sent its message, so their sum is kept on average
@@ -18,7 +18,6 @@ encode and decode change nothing, so another thread may call them meanwhile.
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -29,11 +28,11 @@ from numpy.typing import NDArray
 from gossip.codec.body import Encoded, malformed
 from gossip.codec.fragment import Fragment, fragment_count, fragment_of, fragment_span
 from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Blocks, Mask, Vector
-from gossip.codec.momentum import Momentum
+from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
 from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
-from gossip.kernels.blocks import BLOCK
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import Projecting
@@ -42,7 +41,8 @@ from gossip.mixing.selection import highest
 from gossip.mixing.statistics import ExchangeCounts, MixStatistics
 from gossip.mixing.store import Moments, ParameterStore
 from gossip.mixing.update import Update
-from gossip.rule.candidates import Candidates
+from gossip.protocol.interface.events import Turn
+from gossip.rule.candidates import Candidates, tag_of
 from gossip.rule.low_rank import Projections
 from gossip.rule.outer_momentum import OuterMomentum
 
@@ -91,7 +91,7 @@ class Replica:
         self.in_flight = np.zeros(store.blocks, np.int32)  # offers that hold the block, and whose answer is awaited
         self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
-        self._mixed_with = np.zeros(store.blocks, np.int32)  # the `_tag` of the peer in that exchange
+        self._mixed_with = np.zeros(store.blocks, np.int32)  # the `tag_of` the peer in that exchange
         self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
         self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
         self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
@@ -104,10 +104,13 @@ class Replica:
         fraction: float,
         *,
         peer: bytes = b"?",
+        turn: Turn | None = None,
         budget: float = math.inf,
         skip_in_flight: bool = True,
         with_moments: bool = False,
+        with_square_means: bool = False,
         bits: int = 4,
+        is_compact: bool = False,
         with_projections: bool = True,
         projects_momentum: bool = True,
     ) -> Outgoing[AnyOffer] | None:
@@ -117,11 +120,15 @@ class Replica:
             exchange_id: Names the exchange in later calls.
             fraction: The share of the blocks that are not frozen, above 0 and up to 1; as far as one message holds it.
             peer: The key of the one that will get it.
+            turn: That peer's place in the cycle of our partners, for the rule.
             budget: The bits per parameter and step that the link allows, for the rule.
             skip_in_flight: Leave out blocks whose answer is awaited. Otherwise the same difference is halved several
                 times, and swarms diverge at a round trip of two exchange periods.
-            with_moments: Send momentum or Adam's second moments too, and ask for the peer's.
-            bits: For each value, 3, 4 or 8, with the lattice codec.
+            with_moments: Send momentum, or the factors of Adam's second moments, and ask for the peer's.
+            with_square_means: Where there are no such factors, send the means of the blocks' second moments, and ask
+                for the peer's.
+            bits: For each value, with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
+            is_compact: Take the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
             projects_momentum: That part may cover the momentum too.
 
@@ -129,18 +136,25 @@ class Replica:
             None if every block is in flight, frozen or not finite.
         """
         self.policy.rule_state.budget = budget
-        if projects := with_projections and self.projecting.is_active:
-            with_moments = with_moments and not self.projecting.takes_second_moments()
+        projects = with_projections and self.projecting.is_active
+        if not self.store.has_second_moments:
+            with_moments = with_moments and self.store.shares_momentum
+        elif projects and self.projecting.has_factors:
+            self.projecting.are_factors_due |= with_moments
+            with_moments = False
+        else:
+            with_moments = with_square_means and self.policy.controls.second_moments > 0
+        if projects:
             fraction = min(fraction, (self._room(bits, with_moments) - 1) / self.store.layout.exchanged)
-        with_moments = with_moments and self._has_moments
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
-        if not (blocks := self._choose(count, skip_in_flight, peer)).size:
+        if not (blocks := self._choose(count, skip_in_flight, peer, turn)).size:
             return None
         with self.store.open(blocks, with_moments) as moments:
+            self._step_outer(blocks)
             self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
             if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
                 return None
-            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks))
+            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks), is_compact)
         awaited = sum(not each.is_given_up for each in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
@@ -149,13 +163,14 @@ class Replica:
             return Outgoing(offer)
         return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, awaited, projects_momentum))
 
-    def _choose(self, count: int, skip_in_flight: bool, peer: bytes) -> Blocks:
+    def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
         """Up to `count` blocks. Those that no peer can read come first: the offer asks for the peer's values."""
         among = self.store.survey(self.coder, self._drift, count)
         drift = self._drift[among]
         # At least 0: a checkpoint writes a large array some exchanges later than their count.
         ages = np.maximum(self.counts.exchanges - self._mixed_at[among], 0)
-        candidates = Candidates(self.store.gradient_squares[among], self._mixed_with[among] == _tag(peer))
+        squares, last = self.store.gradient_squares[among], self._mixed_with[among]
+        candidates = Candidates.of(among, squares, last, count * BLOCK / self.store.exchanged, peer, turn)
         scores = self.policy.scores(drift, ages, candidates)
         lost = self.coder.lost_blocks() - among.start
         scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
@@ -166,8 +181,8 @@ class Replica:
         free = is_free.nonzero()[0]
         return (free[highest(scores[free], count)] + among.start).astype(np.int32)
 
-    def _offer_blocks(self, blocks: Blocks, bits: int, moments: Momentum | None) -> AnyOffer:
-        return self.coder.offer(self.store.x, blocks, bits, moments)
+    def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
+        return (self.coder.compact_offer if is_compact else self.coder.offer)(self.store.x, blocks, bits, moments)
 
     def encode_offer(self, offer: Outgoing[AnyOffer]) -> Encoded:
         return attach_to(offer.projections, self.coder.encode_offer(offer.part))
@@ -202,12 +217,13 @@ class Replica:
             PeerError: If the codec cannot read the offer. The model is then unchanged.
         """
         blocks, theirs = offer.part.blocks, offer.projections
-        ours = None if theirs is None else theirs.subspace.project(self.store.x)
         if self.coder.needs_survey:
             self.store.survey(self.coder, self._drift, 0)
         awaited = [self._open[number].offered.blocks for number in crossing if number in self._open]
         unmoved = np.isin(blocks, np.concatenate(awaited)) if awaited else np.zeros(blocks.size, np.bool_)
-        with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
+        with self.store.open(blocks, with_moments and self._can_average(offer.part.momentum)) as moments:
+            self._step_outer(blocks)
+            ours = None if theirs is None else theirs.subspace.project(self.store.x)
             answer, done = self._answer_blocks(offer.part, unmoved, moments, peer)
         if theirs is None or ours is None:
             return Outgoing(answer), done
@@ -227,6 +243,7 @@ class Replica:
                 rows = self.store.rows_of(blocks[is_coarse])
                 Update(peer, rows, update.levels[is_coarse], update.by[is_coarse], 0.0).add_to(x, self.store.ref)
                 told.levels[is_coarse] = 0
+                self.outer.forget(blocks[is_coarse])
         mixed, own, averaged = _without(blocks, applied.failed), None, 0
         if offer.momentum is not None and is_followed and mixed.size:
             own = self._quantised(moments, mixed)
@@ -236,7 +253,6 @@ class Replica:
         answer = self.coder.answer(x, offer, told, own, peer)
         if is_followed and mixed.size:
             self.policy.on_distance(done.relative_distance)
-            self._step_outer(update, ~applied.failed & ~unmoved)
         return answer, done
 
     def encode_answer(self, answer: Outgoing[AnyAnswer]) -> Encoded:
@@ -263,7 +279,7 @@ class Replica:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
         self.policy.rule_state.round_trip = self.policy.steps - self._open.pop(exchange_id).step
-        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
+        with self.store.open(offered.blocks, self._can_average(answer.part.momentum) and not is_late) as moments:
             done = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, done, peer, is_late)
         if done.taken:
@@ -283,8 +299,6 @@ class Replica:
         self.counts.on_applied(done := MixStatistics.of(applied, averaged, is_followed, taken))
         self._on_mixed(np.append(mixed, taken) if taken else mixed, update, applied.failed)
         self.outer.forget(np.array(taken, np.int32))
-        if is_followed:
-            self._step_outer(update, ~applied.failed)
         return done
 
     def offered(self, exchange_id: int) -> AnyOffered:
@@ -326,46 +340,51 @@ class Replica:
 
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
-        self._mixed_with[mixed] = _tag(update.peer)
+        self._mixed_with[mixed] = tag_of(update.peer)
+        self.outer.on_update(update.blocks, update.change)
         if self._coarseness is not None:
             self._coarseness[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))
 
-    def _step_outer(self, update: Update, is_mixed: Mask) -> None:
-        """Apply the outer momentum to those blocks of an update that were averaged. It counts as their drift."""
-        store, momentum, mixed = self.store, self.policy.outer_momentum, update.blocks[is_mixed]
+    def _step_outer(self, blocks: Blocks) -> None:
+        """Apply the outer momentum to open blocks that are about to be averaged. It counts as their drift."""
+        store, momentum = self.store, self.policy.outer_momentum
         if not momentum:
-            self.outer.forget(mixed)
+            self.outer.forget(blocks)
             return
-        x, rows = store.x.reshape(-1, BLOCK), store.rows_of(mixed)
-        change = self.outer.step(mixed, x[rows], update.change[is_mixed], momentum) * store.trained(mixed)
+        x, rows = store.x.reshape(-1, BLOCK), store.rows_of(blocks)
+        # A block in flight has made its step for that exchange.
+        is_due = (self.in_flight[blocks] == 0) & (np.abs(x[rows]).max(1) <= MAGNITUDE_MAX)
+        blocks, rows = blocks[is_due], rows[is_due]
+        change = self.outer.step(blocks, x[rows], momentum) * store.trained(blocks)
         x[rows] += change
-        self.on_outer_step(mixed, change)
+        self.on_outer_step(blocks, change)
 
-    @property
-    def _has_moments(self) -> bool:
-        return self.store.shares_momentum or self.store.has_second_moments
-
-    def _quantised(self, moments: Moments, blocks: Blocks) -> Momentum | None:
+    def _quantised(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:
         if moments is None:
             return None
-        self.counts.draws += 1
-        key, rows = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws)), self.store.rows_of(blocks)
+        rows = self.store.rows_of(blocks)
         if isinstance(moments, SecondMoments):
-            return moments.quantised(rows, key)
+            return moments.means_of(rows)
+        self.counts.draws += 1
+        key = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws))
         codes = np.empty(blocks.size, np.uint8)
         signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
         momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)
         return Momentum(int(key), codes, signs, outer)
 
-    def _average(self, moments: Moments, mixed: Blocks, given: Momentum, is_mixed: Mask) -> int:
+    def _can_average(self, given: BlockMoments | None) -> bool:
+        """Whether a peer's moments are of our kind. Up to version 0.5.0, second moments came in momentum's form."""
+        return isinstance(given, SquareMeans if self.store.has_second_moments else Momentum)
+
+    def _average(self, moments: Moments, mixed: Blocks, given: BlockMoments, is_mixed: Mask) -> int:
         """Average our moments with a peer's, and count the blocks. is_mixed: which of `given` are those in `mixed`."""
-        if moments is None:
-            return 0
         rows, given = self.store.rows_of(mixed), given if mixed.size == is_mixed.size else given.only(is_mixed)
-        if isinstance(moments, SecondMoments):
+        if isinstance(moments, SecondMoments) and isinstance(given, SquareMeans):
             return moments.mix(rows, given)
-        return int(momentum_kernels.mix(moments, rows, np.uint64(given.key), given.codes, given.signs, given.outer))
+        if isinstance(moments, np.ndarray) and isinstance(given, Momentum):
+            return int(momentum_kernels.mix(moments, rows, np.uint64(given.key), given.codes, given.signs, given.outer))
+        return 0
 
     def _room(self, bits: int, with_moments: bool) -> int:
         """Blocks that fit into a body beside projections."""
@@ -476,11 +495,6 @@ def exchange(
     answer_body = responder.encode_answer(answer).body
     applied = offerer.apply(exchange_id, offerer.decode_answer(exchange_id, answer_body), keys[1])
     return Exchanged(offer_body, answer_body, applied, answered)
-
-
-def _tag(peer: bytes) -> int:
-    """An int32 that stands for a peer's key."""
-    return zlib.crc32(peer) >> 1
 
 
 def _without(blocks: Blocks, failed: Mask) -> Blocks:

@@ -1,4 +1,10 @@
-"""Adam's second moments, as far as exchanges may average them. The arithmetic is in kernels/second_moments.py.
+"""Adam's second moments, as far as exchanges may average them.
+
+Adam divides each step by the root of v, the mean square of the last gradients (Kingma & Ba 2015, arXiv 1412.6980). With
+non-IID data, most members have hardly a gradient for what only the others' data need. Their v is tiny there, and their
+steps are far too long. That holds for whole rows, such as a word's or a class's, so one mean for 32 consecutive values
+says enough. It is sent in a byte, relative to the mean over the model: a peer's loss may be scaled differently, and its
+optimizer may be younger. The receiver scales its own 32 values to the average of both means.
 
 A peer that reports tiny moments would make our steps as long as it likes. So whoever has the first moments m too keeps
 the second ones above `least`: then no step is longer than STEP_MAX learning rates. The trainer does this at once, a
@@ -13,10 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.interface import Vector
-from gossip.codec.momentum import Momentum
-from gossip.kernels import momentum as momentum_kernels
-from gossip.kernels import second_moments as kernels
+from gossip.codec.momentum import GROUPS, SquareMeans
 from gossip.kernels.blocks import BLOCK
+from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
 # The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
 # mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
@@ -32,26 +37,36 @@ class SecondMoments(NamedTuple):
     least: float = 0.0  # of squares, in multiples of means ** 2: see `least`
     sample: Vector | None = None  # float32[n, BLOCK], spread over the model, where `squares` is only a part of it
 
-    def quantised(self, blocks: NDArray[np.int32], key: int) -> Momentum | None:
-        """What an offer or an answer tells of these blocks. None before the first step."""
-        codes = np.empty(blocks.size, np.uint8)
-        low, high = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
+    def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
+        """For a message: the root of each group's mean, coded like a range. None before the first step."""
         unit, _ = self._scale()
         if unit == 0.0:
             return None
-        kernels.quantise(self.squares, unit, blocks, np.uint64(key), codes, low, high)
-        return Momentum(0, codes, low, high)
+        means = self._groups()[blocks].mean(2, dtype=np.float64) / unit
+        with np.errstate(divide="ignore", invalid="ignore"):
+            codes = np.nan_to_num(np.rint(CODE_OF_ONE + CODES_PER_OCTAVE / 2 * np.log2(means)))
+        return SquareMeans(codes.clip(0, RANGE_CODE_MAX).astype(np.uint8))
 
-    def mix(self, blocks: NDArray[np.int32], given: Momentum) -> int:
-        """Average with a peer's. Returns how many blocks were."""
+    def mix(self, blocks: NDArray[np.int32], given: SquareMeans) -> int:
+        """Average with a peer's. Returns how many blocks were.
+
+        No result exceeds the largest of our squares anywhere. Otherwise one message could end our training.
+        """
         unit, ceiling = self._scale()
         if unit == 0.0:
             return 0
-        mixed = int(kernels.mix(self.squares, unit, ceiling, blocks, given.codes, given.signs, given.outer))
+        own, theirs = self._groups()[blocks], unit * np.square(RANGES[given.codes])[:, :, None]
+        ours = own.mean(2, dtype=np.float64, keepdims=True)
+        with np.errstate(divide="ignore", invalid="ignore"):
+            shape = np.where(ours > 0, own / ours, 1.0)
+        mixed = np.minimum(shape * ((ours + theirs) / 2), ceiling)
         if self.means is not None:
-            own, means = self.squares.reshape(-1, BLOCK), self.means.reshape(-1, BLOCK)
-            own[blocks] = np.maximum(own[blocks], self.least * means[blocks] ** 2)
-        return mixed
+            mixed = np.maximum(mixed, self.least * self.means.reshape(self._groups().shape)[blocks] ** 2)
+        self._groups()[blocks] = mixed
+        return blocks.size
+
+    def _groups(self) -> Vector:
+        return self.squares.reshape(-1, GROUPS, BLOCK // GROUPS)
 
     def bound_steps(self, span: slice) -> None:
         """Raise these squares to their lower bound, if the first moments are here."""

@@ -14,15 +14,15 @@ from gossip.rule import low_rank
 
 
 def warm_up() -> None:
-    """Let two models of one block exchange, with each kind of moments."""
+    """Let two models of one block exchange, with momentum, and in the compact form."""
     low_rank.warm_up()
     ones, trust = np.ones(BLOCK, np.float32), Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
     for kind in (np.int8, np.float32):
         trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), kind), np.ones(1, np.float32), 1.0))
-    for moments in (PlainMoments(momentum=ones), PlainMoments(squares=ones)):
-        first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), moments)) for _ in range(2))
-        exchange(first, second, 1.0, with_moments=True)
+    first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), PlainMoments(ones))) for _ in range(2))
+    exchange(first, second, 1.0, with_moments=True)
+    exchange(first, second, 1.0, is_compact=True)
     fragment = first.fragment(0)
     assert fragment is not None
     second.load(np.zeros(1, np.int32), fragment.values, fragment.range_codes)

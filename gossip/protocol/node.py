@@ -412,13 +412,23 @@ class Node:
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pace, pacing = self.pacing.decision, self.pacing
-        with_momentum = pacing.sends_moments(self.life.done) and self._has_like_optimizer(peer)
-        share = pacing.share_with(peer)
+        is_alike, share = self._has_like_optimizer(peer), pacing.share_with(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
         projects = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (share < 1.0 or projects_momentum)
-        projections, budget = (projects, projects_momentum), pacing.budget
+        reads_means = self.greetings.supports(peer, msg.Feature.SQUARE_MEANS)
         return self.exchanges.begin(
-            peer, share, pacing.every_s, now, with_momentum, pace.slots, projections=projections, budget=budget
+            peer,
+            share,
+            pacing.every_s,
+            now,
+            with_momentum=is_alike and pacing.sends_moments(self.life.done),
+            slots=pace.slots,
+            with_projections=projects,
+            projects_momentum=projects_momentum,
+            with_square_means=is_alike and reads_means and pacing.shares_second_moments,
+            is_compact=self._reads_compact(peer) and pacing.saves_bytes,
+            budget=pacing.budget,
+            turn=self.partners.turn_of(peer, self.links.up),
         )
 
     def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
@@ -431,7 +441,12 @@ class Node:
         usual = self.pacing.share_with(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots or not (share := settling.piece(usual, exchanges.share_under_way)):
             return []
-        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits)
+        # The bit that a compact offer saves goes into precision: nothing makes up for these roundings.
+        is_compact = self._reads_compact(peer) and bits + 1 in msg.COMPACT_BITS
+        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits + is_compact, is_compact=is_compact)
+
+    def _reads_compact(self, peer: bytes) -> bool:
+        return self.greetings.supports(peer, msg.Feature.COMPACT_OFFERS)
 
     @property
     def _last_bits(self) -> int:

@@ -4,21 +4,32 @@ A difference d between two models raises the loss by about d^2 times the curvatu
 gradient's mean square v. At a given number of exchanges the sum of these losses is least if each block is averaged as
 often as the root of its v says. SGD's drift grows with v, and so does that by itself. Adam's does not, since it
 divides each step by that root.
+
+It is worth most with the peer that is next in the cycle of our partners (protocol/exchanging/partners.py). That peer
+has probably waited as long as we have, and it has not yet got what our last exchange of the block brought.
 """
 
 from __future__ import annotations
 
+import zlib
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.protocol.interface.events import Turn
 from gossip.rule.layout import Floats
 
 # Two members that averaged a block last with each other differ only by their drift since then. Others differ by about
 # three times as much: by their drift, and by what their last exchanges have left.
 SAME_PEER = 0.3
+OUT_OF_TURN_MIN = 0.03  # so that a block whose next partner is slow takes another one in the end
 WEIGHT_MIN = 0.03  # as a share of the mean, so that every block has its turn
+
+
+def tag_of(peer: bytes) -> int:
+    """An int32 that stands for a peer's key."""
+    return zlib.crc32(peer) >> 1
 
 
 class Candidates(NamedTuple):
@@ -26,10 +37,40 @@ class Candidates(NamedTuple):
 
     squares: Floats  # float32[n], the sum of Adam's second moments; 0 with other optimizers, and for running statistics
     is_same_peer: NDArray[np.bool_]  # last averaged with the peer that will get the offer
+    is_turn: NDArray[np.bool_]  # that peer is the block's next partner, and we are the side that offers it
+    out_of_turn: float = 1.0  # the weight of the other blocks
+
+    @classmethod
+    def of(
+        cls, among: slice, squares: Floats, last: NDArray[np.int32], share: float, peer: bytes, turn: Turn | None
+    ) -> Candidates:
+        """Describe some blocks of the model, for an offer.
+
+        Args:
+            among: Which blocks.
+            squares: As in this class.
+            last: int32[n], the tag of each one's last partner.
+            share: Of the model, that the offer will hold.
+            peer: The key of the one that will get it.
+            turn: That peer's place in the cycle of partners; None if there is no cycle.
+        """
+        is_same_peer = last == tag_of(peer)
+        if turn is None:
+            return cls(squares, is_same_peer, np.ones(last.size, np.bool_))
+        pair, side = np.divmod(np.arange(among.start, among.stop, dtype=np.int32), 2)
+        places = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
+        for place, key in enumerate(turn.cycle):
+            places[last == tag_of(key)] = (place + 1) % len(turn.cycle)
+        # Each side offers every second block. Otherwise both would often send the same one at the same time.
+        is_turn = (places == turn.place) & (side == turn.is_first)
+        # An offer that takes most of the blocks whose turn it is could not choose among them by drift.
+        taken = share * 2 * len(turn.cycle)
+        return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_MIN, taken**2 / 2)))
 
     def weights(self) -> Floats:
         """float32[n], above 0."""
-        weights = np.where(self.is_same_peer, np.float32(SAME_PEER), np.float32(1))
+        weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn))
+        weights[self.is_same_peer] *= SAME_PEER
         if (is_known := (self.squares > 0) & (self.squares < np.inf)).any():
             sizes = np.sqrt(self.squares[is_known])
             weights[is_known] *= np.maximum(sizes / sizes.mean(), WEIGHT_MIN)

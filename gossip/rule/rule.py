@@ -4,18 +4,18 @@ For one member with the model x. disagreement.py measures the period tau, the sp
 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
     separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), in a run of several periods
-    outer momentum  mu = outer_momentum g
+    outer momentum  mu = min(outer_momentum max(g, clip((tau - 20) / 40, 0, 1)), k / (k + 3)), after k periods
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
-                    c = 1 - mu, or its root for Adam
+                    c = 1 - max(mu, min(outer_momentum, 0.6) g), or its root for Adam
     offer           (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step, by candidates.py;
                     n = h, or with Adam or long delay max(h, g)
                     and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s,
                     as far as the link's budget pays for them
-    exchange        blocks: d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d;   then outer_momentum.py
+    exchange        blocks: outer_momentum.py;   then d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
-Where members are close and h = 0, the rule leaves the learning rate and the normalisation as they are.
+Where members are close, mix often and have h = 0, the rule leaves the learning rate and the normalisation as they are.
 """
 
 from __future__ import annotations
@@ -37,9 +37,13 @@ from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
 
 EXCHANGE_BITS = 7  # for each value, in an offer and its answer together
-# Outer momentum begins with a block's second exchange, and builds up over the next few. It has no part in a run of at
-# most the first number of periods, and its full part from the second.
+# Outer momentum, which makes up for shorter steps, takes some periods to build up. So the distance has no effect in a
+# run of at most the first number of periods, and its full effect from the second.
 PERIODS_FOR_MOMENTUM = 1, 4
+RARE_PERIODS = 20, 60  # steps from which outer momentum sets in, and has its full size, however close members are
+# Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and repeating that overshoots.
+NESTEROV_OFFSET = 3
+CUT_MAX = 0.6  # of the rate of members that are far apart, while no momentum makes up for it yet
 # Members start from one model, and a high rate harms most before they have mixed. So the first distances count more.
 FIRST_WINDOW_GROWTH = 5
 
@@ -72,7 +76,7 @@ class Controls(NamedTuple):
     rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
-    second_moments: float = 0.0  # the share of offers that carry Adam's second moments
+    second_moments: float = 0.0  # the share of offers that carry the factors of Adam's; above 0, others have means
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
 
 
@@ -101,19 +105,19 @@ class Rule:
     rank: int = 3
     # Their differences return within a few steps, so they pay only if they are frequent. A slow link gets as many
     # directions as take all its bytes for so many steps.
-    projection_steps: float = 16.0
+    projection_steps: float = 6.0
     # What a step leaves of momentum: its projections count that much less for each step of delay (0: none are sent).
     momentum_decay: float = 0.9
-    second_moments: float = 0.34  # the share of offers that carry Adam's (0: none)
+    second_moments: float = 0.34  # the share of offers that carry the factors of Adam's (0: no form of them)
 
     # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
     # by up to this factor (1: not at all), as far as the period allows.
     adam_rate: float = 4.0
     adam_period: float = 160.0  # from which the factor is 1
 
-    # Members that are far apart make shorter steps, and outer momentum makes up for them (0: neither). It sets in at a
-    # third of this distance.
-    outer_momentum: float = 0.6
+    # Members that mix rarely or are far apart make shorter steps, and outer momentum makes up for them (0: neither).
+    # That sets in at a third of this distance.
+    outer_momentum: float = 0.7
     distance_full: float = 0.3
 
     annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
@@ -133,6 +137,15 @@ class Rule:
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
         distance = state.distance * (FIRST_WINDOW_GROWTH if state.measured.spread is None else 1)
         return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *PERIODS_FOR_MOMENTUM)
+
+    def momentum(self, state: State, progress: float) -> float:
+        """mu: 0 for members that are close and mix often, or do not mix at all. progress: of the run, 0 to 1."""
+        period = state.measured.recent_period
+        if not 0 < period < math.inf or state.run_steps == math.inf:
+            return 0.0
+        periods = max(0.0, progress * state.run_steps / period - 0.5)  # since an average block's first exchange
+        need = max(self.separation(state), _ramp(period, *RARE_PERIODS))
+        return min(self.outer_momentum * need, periods / (periods + NESTEROV_OFFSET))
 
     def step(self, state: State, x: Floats, steps: int) -> None:
         """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK]; a rule may change it."""
@@ -163,12 +176,13 @@ class Rule:
         h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
         # The spread underrates what Adam needs, whose steps stay long however noisy they are; and delay hides h.
         need = max(h, separation) if state.layout.is_adam or state.round_trip > self.window_steps else h
-        momentum = self.outer_momentum * separation
+        momentum = self.momentum(state, progress)
         for_noise = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
         if state.layout.is_adam:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
-        shortening = math.sqrt(1 - momentum) if state.layout.is_adam else 1 - momentum
+        cut = max(momentum, min(self.outer_momentum, CUT_MAX) * separation)
+        shortening = math.sqrt(1 - cut) if state.layout.is_adam else 1 - cut
         rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + h * (self.rank - 1))))
         affordable = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(

@@ -132,30 +132,30 @@ class AuditedStages(EffectStages):
         audit, replica, before = self._audit, self._replica, self._x.copy()
         counts, partial_before, lost = replace(replica.counts), replica.applied_in_part, replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
-            if (value := stage.work(value)) is not None:
-                audit.on_offer((self._name, effect.exchange_id), before)
+            value = stage.work(value)
+            offered = self._after_outer_step(before)
+            if value is not None:
+                audit.on_offer((self._name, effect.exchange_id), offered)
             return value
         peer, number = audit.names[effect.peer], effect.header.number
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
-            audit.on_apply(
-                (self._name, number), peer, before, self._exchanged(), lost, replica.applied_in_part > partial_before
-            )
+            audit.on_apply((self._name, number), peer, before, self._x, lost, replica.applied_in_part > partial_before)
             return value
         if replica.policy.is_worse(effect.peer):
             audit.one_sided.add((peer, number))
         audit.refined[peer, number] = replica.coarse_blocks()
         value = stage.work(value)
+        before = self._after_outer_step(before)
         if replica.counts.answers > counts.answers:
-            audit.on_answer((peer, number), self._name, before, self._exchanged())
+            audit.on_answer((peer, number), self._name, before, self._x)
         return value
 
-    def _exchanged(self) -> NDArray[np.float32]:
-        """x without the outer momentum of this stage, which is no part of the exchange."""
-        x = self._x.copy()
+    def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Add the outer momentum of this stage to x, in place: it comes before the exchange, and is no part of it."""
         while self._outer_steps:
             blocks, change = self._outer_steps.pop()
-            x.reshape(-1, BLOCK)[blocks] -= change
+            x.reshape(-1, BLOCK)[blocks] += change
         return x
 
 

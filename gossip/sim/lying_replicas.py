@@ -23,7 +23,7 @@ from gossip.codec.answer import Answer
 from gossip.codec.fragment import Fragment
 from gossip.codec.interface import AnyAnswer, Blocks
 from gossip.codec.lattice import LatticeCoder, displacement
-from gossip.codec.momentum import Momentum
+from gossip.codec.momentum import BlockMoments
 from gossip.codec.offer import Offer
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
@@ -32,6 +32,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.store import ParameterStore
+from gossip.protocol.interface.events import Turn
 from gossip.rule.low_rank import LowRank, Subspace
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
@@ -56,9 +57,9 @@ class RandomWeights(Replica):
         sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
         self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
 
-    def _choose(self, count: int, skip_in_flight: bool, peer: bytes) -> Blocks:
+    def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
         self.store.x[:] = self._weights
-        return super()._choose(count, skip_in_flight, peer)
+        return super()._choose(count, skip_in_flight, peer, turn)
 
     def _answer_blocks(self, *given: Any) -> tuple[AnyAnswer, MixStatistics]:
         self.store.x[:] = self._weights
@@ -88,7 +89,7 @@ class _Liar(Replica):
 
     coder: LatticeCoder
 
-    def _offer_blocks(self, blocks: Blocks, bits: int, moments: Momentum | None) -> Offer:
+    def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> Offer:
         return self._falsified(self.store.x, self.coder.offer(self.store.x, blocks, bits, moments))
 
     def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:

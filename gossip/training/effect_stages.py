@@ -113,10 +113,13 @@ class EffectStages:
                 effect.exchange_id,
                 effect.fraction,
                 peer=effect.peer,
+                turn=effect.turn,
                 budget=effect.budget,
                 skip_in_flight=effect.skip_in_flight,
                 with_moments=effect.with_momentum,
+                with_square_means=effect.with_square_means,
                 bits=effect.bits,
+                is_compact=effect.is_compact,
                 with_projections=effect.with_projections,
                 projects_momentum=effect.projects_momentum,
             )

@@ -226,6 +226,7 @@ MOVED = {
     "gossip.training.replica": "gossip.mixing.replica",
     "gossip.training.running_variances": "gossip.mixing.running_variances",
     "gossip.training.schedule": "gossip.training.trainer",
+    "gossip.kernels.second_moments": "gossip.mixing.second_moments",
     "gossip.training.second_moments": "gossip.mixing.second_moments",
     "gossip.training.single_node": "gossip.training.building",
     "gossip.training.trust": "gossip.mixing.trust",

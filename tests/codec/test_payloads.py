@@ -243,7 +243,7 @@ def test_a_body_that_is_cut_or_goes_on_is_refused(kind: int) -> None:
     for length in [*range(40), *range(40, len(body), 37), len(body) - 1]:
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             decode(body[:length])
-    with pytest.raises(PeerError, match=r"after the last part|momentum_key: the body ends before it"):
+    with pytest.raises(PeerError, match=r"after the last part|(momentum_key|square_means): the body ends before it"):
         decode(body + b"\0")
 
 

@@ -9,7 +9,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Controls, Rule, State
-from gossip.rule.outer_momentum import FOLLOWED, OuterMomentum
+from gossip.rule.outer_momentum import OuterMomentum
 from tests.mixing.members import BLOCKS, DIM, Member, NewStore, array_store, total
 
 MU = 0.6
@@ -40,9 +40,8 @@ def test_the_mean_of_a_pair_repeats_a_share_of_its_movement(new_store: NewStore)
         mean = total(i, j) / 2
         assert i.exchange_with(j).offerer.failed == 0
         anchor = mean if anchor is None else anchor
-        velocity = FOLLOWED * (mean - anchor)
-        assert np.abs(total(i, j) / 2 - (mean + MU * velocity)).max() < 2e-4, "anchors have 16 bits"
-        anchor = anchor + velocity
+        assert np.abs(total(i, j) / 2 - (mean + MU * (mean - anchor))).max() < 2e-4, "anchors have 16 bits"
+        anchor = mean
 
 
 @pytest.mark.parametrize("count", [4, 16])
@@ -58,7 +57,7 @@ def test_it_speeds_up_what_members_have_in_common_and_not_their_differences(coun
 
     (moved, apart), (plain_moved, plain_apart) = moved_and_apart(MU), moved_and_apart(0.0)
     assert moved / plain_moved == pytest.approx(1 / (1 - MU), rel=0.1)
-    assert apart / plain_apart < 0.7 / (1 - MU), "a higher learning rate would raise both alike"
+    assert apart / plain_apart < 0.85 / (1 - MU), "a higher learning rate would raise both alike"
 
 
 def test_movements_below_the_anchors_resolution_add_up() -> None:
@@ -66,8 +65,26 @@ def test_movements_below_the_anchors_resolution_add_up() -> None:
     added = np.zeros((1, BLOCK))
     for step in range(201):
         values[0, 1:] = step * 2e-6
-        added += outer.step(blocks, values, np.zeros_like(values), 0.5)
+        added += outer.step(blocks, values, 0.5)
     assert added[0, 1:] == pytest.approx(0.5 * 200 * 2e-6, rel=0.05)
+
+
+def test_the_exchange_averages_what_it_has_added(new_store: NewStore) -> None:
+    i, j = members(new_store, 2)
+    for _ in range(4):
+        steps([i, j], 0.0)
+        apart = np.linalg.norm(i.x - j.x)
+        i.exchange_with(j)
+    assert np.linalg.norm(i.x - j.x) < 0.7 * apart, "only the rounding is left"
+
+
+def test_a_block_that_is_not_finite_gets_no_anchor() -> None:
+    i, j = both = members(array_store, 2)
+    for value in (np.nan, START[0], START[0]):
+        steps(both, 0.002)
+        j.x[0] = value
+        i.exchange_with(j)
+    assert np.isfinite(total(i, j)).all()
 
 
 def test_a_download_is_not_repeated(new_store: NewStore) -> None:

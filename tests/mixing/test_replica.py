@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from gossip.codec.answer import Answer, Copies
+from gossip.codec.momentum import GROUPS, Momentum, SquareMeans
 from gossip.codec.unreadable_blocks import LOST_AFTER
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
@@ -18,7 +19,6 @@ from gossip.kernels.momentum import BLOCK_BYTES
 from gossip.kernels.ranges import GROWTH_MAX, RANGE_CODE_MAX, RANGES
 from gossip.mixing.device_store import SLICE_OFFERS, DeviceStore
 from gossip.mixing.replica import Incoming
-from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.update import Update
 from gossip.mixing.warmup import warm_up
@@ -231,7 +231,7 @@ def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
 def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStore, is_late: bool) -> None:
     i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
     before, distance, squares = total(i, j), norm(i.x - j.x), i.adam.squares.copy()
-    answer, _ = j.respond(i.offer(with_moments=True))
+    answer, _ = j.respond(i.offer(with_square_means=True))
     assert answer.momentum is not None
     if is_late:
         i.replica.give_up(1)
@@ -539,16 +539,15 @@ def with_adam(new_store: NewStore, seed: int, sizes: np.ndarray) -> Member:
 
 def exchange_moments(one: Member, other: Member) -> int:
     """Returns the number of blocks whose moments were averaged."""
-    done = one.exchange_with(other, with_moments=True)
+    done = one.exchange_with(other, with_square_means=True)
     assert done.offerer.momentum_mixed == done.responder.momentum_mixed
     return done.offerer.momentum_mixed
 
 
-def forge_moments(victim: Member, liar: Member, code: int, level: int) -> None:
-    planes = np.full(BLOCKS * BLOCK_BYTES, level, np.uint8)
+def forge_moments(victim: Member, liar: Member, code: int) -> None:
     for _ in range(40):
-        offer = liar.offer(with_moments=True)
-        forged = replace(offer.momentum, codes=np.full(BLOCKS, code, np.uint8), signs=planes, outer=planes)
+        offer = liar.offer(with_square_means=True)
+        forged = SquareMeans(np.full((BLOCKS, GROUPS), code, np.uint8))
         liar.apply(replace(victim.respond(replace(offer, momentum=forged))[0], momentum=None))
     assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
 
@@ -557,12 +556,23 @@ UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # sizes of gradi
 FIRST_HALF_SILENT = np.repeat([1e-4, 1.0], DIM // 2)
 
 
-def test_second_moments_agree_with_the_kernel(new_store: NewStore) -> None:
-    i, j = with_adam(new_store, 1, np.linspace(0.5, 1, DIM)), with_adam(new_store, 2, np.linspace(1, 0.5, DIM))
-    offer, expected = i.offer(0.5, with_moments=True), j.adam.squares.copy()
-    SecondMoments(expected).mix(offer.blocks, offer.momentum)
-    assert j.respond(offer)[1].momentum_mixed == BLOCKS // 2
-    np.testing.assert_allclose(j.adam.squares, expected, rtol=1e-4)
+def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(new_store: NewStore) -> None:
+    i, j = with_adam(new_store, 1, np.linspace(0.1, 1, DIM)), with_adam(new_store, 2, UNEVEN)
+    theirs, before = (member.adam.squares.reshape(-1, BLOCK // GROUPS).copy() for member in (i, j))
+    assert exchange_moments(i, j) == BLOCKS
+    after = j.adam.squares.reshape(before.shape)
+    expected = (before.mean(1) + theirs.mean(1) / theirs.mean() * before.mean()) / 2
+    np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # a code is a factor of 1.4
+    factors = after / before
+    is_free = after < 0.99 * before.max()
+    assert np.nanmedian(np.nanstd(np.where(is_free, factors, np.nan), 1)) < 1e-4
+
+
+def test_second_moments_of_version_0_5_are_ignored(new_store: NewStore) -> None:
+    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, UNEVEN)
+    before, planes = j.adam.squares.copy(), np.zeros(BLOCKS * BLOCK_BYTES, np.uint8)
+    answer, done = j.respond(replace(i.offer(), momentum=Momentum(0, np.full(BLOCKS, 120, np.uint8), planes, planes)))
+    assert (answer.momentum, done.failed) == (None, 0) and np.array_equal(j.adam.squares, before)
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
@@ -578,23 +588,19 @@ def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, sc
     assert 0.3 < np.median(roots[DIM // 2 :]) < 1.1
 
 
-@pytest.mark.parametrize("level", [0, 255])
-@pytest.mark.parametrize("code", [1, 200])
-def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int, level: int) -> None:
+@pytest.mark.parametrize("code", [0, 200])
+def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int) -> None:
     """A peer may shorten our steps, but never below those of our largest gradients."""
     victim = with_adam(new_store, 1, UNEVEN)
     largest = victim.adam.squares.max()
-    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code, level)
+    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code)
     assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
 
 
-@pytest.mark.parametrize("level", [0, 255])
-@pytest.mark.parametrize("code", [1, 200])
-def test_forged_second_moments_keep_steps_within_four_learning_rates(
-    new_bounding_store: NewStore, code: int, level: int
-) -> None:
+@pytest.mark.parametrize("code", [0, 200])
+def test_forged_second_moments_keep_steps_within_four_learning_rates(new_bounding_store: NewStore, code: int) -> None:
     victim = with_adam(new_bounding_store, 1, UNEVEN)
-    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code, level)
+    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code)
     assert victim.adam.step_lengths().max() < 4.004
 
 
@@ -603,12 +609,12 @@ def test_steps_exceed_the_learning_rate_where_only_we_have_a_gradient(new_store:
     ours, other = with_adam(new_store, 1, FIRST_HALF_SILENT[::-1]), with_adam(new_store, 2, FIRST_HALF_SILENT)
     ours.adam.means[:] = np.sqrt(ours.adam.squares / (1 - BETAS[1] ** STEPS))
     exchange_moments(ours, other)
-    assert np.median(ours.adam.step_lengths()[: DIM // 2]) == pytest.approx(2.0, rel=0.1)
+    assert np.median(ours.adam.step_lengths()[: DIM // 2]) == pytest.approx(2**0.5, rel=0.1)
 
 
 def test_second_moments_are_neither_sent_nor_taken_before_the_first_step(new_store: NewStore) -> None:
     newcomer, other = with_adam(new_store, 1, np.zeros(DIM)), with_adam(new_store, 2, np.ones(DIM))
-    assert newcomer.offer(with_moments=True).momentum is None
+    assert newcomer.offer(with_square_means=True).momentum is None
     assert exchange_moments(other, newcomer) == 0 and not newcomer.adam.squares.any()
 
 

@@ -114,3 +114,15 @@ def test_nodes_of_version_0_4_get_no_projections(is_new: bool) -> None:
     me.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else FEATURES ^ 1 << Feature.PROJECTIONS))
     (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
     assert pick.with_projections is is_new
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_only_peers_that_read_them_get_compact_offers_and_means_of_second_moments(is_new: bool) -> None:
+    sizes = {"fragments": 2, "samples_total": 1_000, "parameters": 10_000, "every_steps": 4, "blocks": 0.1}
+    adam = {"has_second_moments": True, "has_own_optimizer": True, "average_momentum": "auto"}
+    me = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
+    me.start(0.0)
+    meet(me, A, has_second_moments=True)
+    me.greetings.on_link_up(A, Greeting(FEATURES if is_new else (1 << Feature.ENDS_IN_PIECES) - 1))
+    (pick,) = of(me.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    assert pick.is_compact is pick.with_square_means is is_new

@@ -73,10 +73,27 @@ def apart(distance: float, is_adam: bool = False) -> State:
 
 def test_outer_momentum_takes_over_the_rate_of_members_that_are_far_apart() -> None:
     found = [RULE.controls(apart(distance), 0.5) for distance in (0.05, 0.2, 0.3, 0.9)]
-    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.3, 0.6, 0.6])
+    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.35, 0.7, 0.7])
     assert [each.rate / (1 - each.outer_momentum) for each in found] == pytest.approx([1.0] * 4)
-    assert RULE.controls(apart(0.9, is_adam=True), 0.5).rate == pytest.approx(0.4**0.5)
+    assert RULE.controls(apart(0.9, is_adam=True), 0.5).rate == pytest.approx(0.3**0.5)
     assert Rule(outer_momentum=0).controls(apart(0.9), 0.5).rate == 1.0
+
+
+def test_outer_momentum_builds_up_over_the_first_periods_while_the_rate_falls_at_once() -> None:
+    state = apart(0.9)
+    found = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
+    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.25, 0.5])
+    assert [each.rate for each in found] == pytest.approx([0.4] * 3)
+
+
+@pytest.mark.parametrize(("period", "expected"), [(20, 0.0), (40, 0.35), (120, 0.7)])
+def test_close_members_get_outer_momentum_if_they_mix_rarely(period: int, expected: float) -> None:
+    """As those do that fine-tune a pretrained model."""
+    state, x = RULE.init(Layout(BLOCKS)), np.ones((BLOCKS, BLOCK), np.float32)
+    state.distance, state.run_steps = 0.001, 10_000
+    RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), x)
+    RULE.step(state, x, period)
+    assert RULE.controls(state, 0.5).outer_momentum == pytest.approx(expected)
 
 
 def test_the_rate_stays_where_no_exchanges_would_give_it_back() -> None:
@@ -95,7 +112,7 @@ def test_members_that_are_far_apart_send_more_where_delay_hides_why() -> None:
 
 def test_a_small_budget_goes_to_blocks() -> None:
     state, found = after(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True))), []
-    for state.budget in (0.005, 0.08, 1.0, np.inf):
+    for state.budget in (0.005, 0.2, 1.0, np.inf):
         found.append(RULE.controls(state, 0.5))
     assert [each.rank for each in found] == [0, 1, RULE.rank, RULE.rank]
     assert found[0].second_moments < 0.01 and found[2].second_moments == RULE.second_moments
@@ -134,7 +151,7 @@ def test_the_manual_gives_every_setting_with_its_default() -> None:
 def test_a_mistake_in_a_subclass_is_named(wrong: dict) -> None:
     with pytest.raises(SpecError, match=rf"Mine.*{next(iter(wrong))}.*expected"):
         policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), wrong)()))
-        policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32), Candidates(*np.zeros((2, BLOCKS), bool)))
+        policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32), Candidates(*np.zeros((3, BLOCKS), bool)))
 
 
 @pytest.mark.slow

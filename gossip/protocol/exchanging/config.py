@@ -32,6 +32,7 @@ class PaceConfig:
     momentum_steps_max: int = 4
     slow_periods: float = 4  # a peer that takes longer to answer is chosen less often: it keeps our blocks in flight
     capped_exchange_s: float = 0.2  # of an upload cap for one exchange; longer makes bursts, shorter more headers
+    compact_below_bytes_per_s: float = 2e6  # of exchanges; compact offers then take up to 4 % of a core more
     change_min: float = 1.3  # the pace changes only by this factor or more; lower follows noise, and fills the log
     reassess_s: float = 1.0  # between two decisions, unless the rule asks for another share; longer reacts later
     memory: int = 6  # measurements of time and bytes that are averaged; fewer follow faster, and are noisier
@@ -130,6 +131,7 @@ class CreditConfig:
 class BatchConfig:
     """The automatic batch size: batch_size.py."""
 
+    compact_below_bytes_per_s: float = 2e6  # of exchanges; compact offers then take up to 4 % of a core more
     change_min: float = 1.5  # the batch changes only by this factor or more; lower follows the noise of busy machines
     reassess_s: float = 3.0  # before each decision; shorter has members react to each other's changes
 

@@ -16,6 +16,7 @@ import math
 import statistics
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from gossip.protocol.exchanging.config import DEFAULTS, DeadlineConfig
 from gossip.protocol.exchanging.queueing_delay import lag, stamp
@@ -160,13 +161,12 @@ class Exchanges:
         with_momentum: bool = False,
         slots: int = OPEN_MAX,
         bits: int | None = None,
-        projections: tuple[bool, bool] = (False, False),
-        budget: float = math.inf,
+        **form: Any,
     ) -> list[Effect]:
         """Offers `fraction` of the model to `peer` if a slot is free.
 
         every_s: time between two exchanges. slots: how many may be open.
-        bits: per parameter; None for as many as usual. projections: whether of the model, and of its momentum.
+        bits: per parameter; None for as many as usual. form: other fields of `PickBlocks`.
         """
         # An exchange with a slow peer does not count, so it cannot block the others.
         slots_in_use = sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
@@ -182,8 +182,9 @@ class Exchanges:
         )
         timeout_s = self._timeout_s(self._trips.get(peer, self._any_trip))
         self._begun[exchange_id] = _Begun(peer, fraction, now, now + timeout_s)
-        form = with_momentum, bits or self._bits, *projections
-        pick = ev.PickBlocks(exchange_id, fraction, skip_in_flight, *form, peer, budget)
+        pick = ev.PickBlocks(
+            exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, peer=peer, **form
+        )
         return [*self._evict(), pick]
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:

@@ -93,7 +93,7 @@ class Pacing:
         self._momentum_steps_max = momentum_steps_max(
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
-        self._has_second_moments = settings.has_second_moments and settings.average_momentum != "off"
+        self.shares_second_moments = settings.has_second_moments and settings.average_momentum != "off"
         self._since_moments = 0  # offers since one carried them
         self.decision = Decision(
             every_steps=settings.every_steps,
@@ -132,6 +132,12 @@ class Pacing:
         """Bits per parameter and step that the cap and the congestion windows allow; infinite without a limit."""
         step_s, bytes_per_s = self.figures.step_s, self._bytes_per_s(self.decision.by_bytes)
         return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
+
+    @property
+    def saves_bytes(self) -> bool:
+        """Are our exchanges so few bytes a second that compact offers cost little CPU time?"""
+        wanted = self.decision.blocks * self._whole_bytes / self.every_s if self.every_s else math.inf
+        return min(wanted, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
 
     def _bytes_per_s(self, is_window_full: bool) -> float:
         """Our offers and their answers are as many bytes as we send, since peers begin as many exchanges with us."""
@@ -214,8 +220,8 @@ class Pacing:
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
 
     def sends_moments(self, done: ev.StepsDone) -> bool:
-        """Should the next offer carry momentum, or Adam's second moments? done: the trainer's last report."""
-        are_due = self._has_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
+        """Should the next offer carry momentum, or the factors of second moments? done: the trainer's last report."""
+        are_due = self.shares_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
     def weight_of(self, peer: bytes) -> float:

@@ -1,12 +1,23 @@
-"""Chooses the partner of the next exchange: a random peer among those that are linked and can take part."""
+"""Chooses the partner of the next exchange: a random peer among those that are linked and can take part.
+
+A peer is chosen at random, but the blocks for it are not: each block visits a node's partners in a fixed cycle
+(rule/candidates.py). Members are numbered by their keys, and a connection's place in the cycle follows from the XOR of
+both numbers. So both ends of it agree, without a message. With 2^k members that are all connected, every block is then
+averaged in perfect matchings, each of which differs from the last. Other swarms come close to that.
+"""
 
 from __future__ import annotations
 
 import random
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 
+from gossip.protocol.interface.events import Turn
 from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership, is_trained
+
+# Multiplicative hashing (Knuth). In their own order, three XORs in a row would often mix only four members.
+SHUFFLE = 0x9E3779B1
 
 
 class Partners:
@@ -28,8 +39,19 @@ class Partners:
         busy: peers with an open exchange; one of them is chosen only if no other peer is able. weight: how often a
         peer is chosen compared with others; above 0.
         """
-        members, taken = self._membership.members, list(busy)
-        able = [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_trained(members[peer])]
+        able, taken = self._able(linked), list(busy)
         free = [peer for peer in able if peer not in taken]
         among = free or able
         return self._rng.choices(among, [weight(peer) for peer in among])[0] if among else None
+
+    def turn_of(self, peer: bytes, linked: Iterable[bytes]) -> Turn:
+        """Returns the place of a chosen peer in the cycle of all that could be chosen."""
+        own = self._membership.key
+        keys = sorted([own, *(member.key for member in self._membership.alive() if is_trained(member))])
+        number = bisect_left(keys, own)
+        cycle = sorted(self._able(linked), key=lambda key: (number ^ bisect_left(keys, key)) * SHUFFLE % 2**32)
+        return Turn(tuple(cycle), cycle.index(peer), is_first=own < peer)
+
+    def _able(self, linked: Iterable[bytes]) -> list[bytes]:
+        members = self._membership.members
+        return [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_trained(members[peer])]

@@ -316,6 +316,15 @@ class SetBatch:
 
 
 @dataclass(frozen=True, slots=True)
+class Turn:
+    """A peer's place in the cycle of a node's partners (exchanging/partners.py)."""
+
+    cycle: tuple[bytes, ...]  # their keys
+    place: int  # from 0
+    is_first: bool  # our key is lower than the peer's
+
+
+@dataclass(frozen=True, slots=True)
 class PickBlocks:
     """Choose and encode the blocks that changed most since they were last averaged. Answered by OfferReady."""
 
@@ -328,6 +337,9 @@ class PickBlocks:
     projects_momentum: bool = False  # that may include the momentum
     peer: bytes = b"?"  # who will get the offer
     budget: float = math.inf  # see `gossip.rule.State`
+    turn: Turn | None = None
+    with_square_means: bool = False  # the peer has Adam too, and reads them
+    is_compact: bool = False  # in the codec's form that takes fewer bytes and more CPU time
 
 
 @dataclass(frozen=True, slots=True)

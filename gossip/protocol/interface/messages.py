@@ -96,8 +96,11 @@ class Feature(enum.IntEnum):
     INTRODUCES = 2  # it makes introductions, and follows them
     PROJECTIONS = 3  # it reads them in front of an offer (codec/projections.py)
     ENDS_IN_PIECES = 4  # it follows `Status.has_slow_link`
+    SQUARE_MEANS = 5  # it reads them behind an offer (codec/momentum.py)
+    COMPACT_OFFERS = 6  # it reads them (codec/offer.py)
 
 
+COMPACT_BITS = (4, 5)  # per parameter in a compact offer, which sends one less
 FEATURES = sum(1 << feature for feature in Feature)  # those of this version
 
 

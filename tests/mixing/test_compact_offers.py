@@ -1,0 +1,115 @@
+"""Compact offers: syndromes in place of the symbols' highest bits, and answers in a Huffman code."""
+
+from __future__ import annotations
+
+import zlib
+
+import numpy as np
+import pytest
+
+from gossip.codec.answer import decode_answer
+from gossip.codec.body import Part, join
+from gossip.codec.offer import Offered
+from gossip.errors import PeerError
+from gossip.kernels import syndromes
+from gossip.kernels.blocks import BLOCK
+from gossip.kernels.ranges import CODE_OF_ONE
+from tests.mixing.members import Member, NewStore, array_store, pair, total
+
+
+def restored(symbols: np.ndarray, own: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
+    """Which blocks are restored correctly, and which keep their check. symbols, own: [blocks, BLOCK], in steps."""
+    count, highest = len(symbols), 2 ** (bits - 1)
+    parities, received = np.empty(count, np.uint32), symbols.ravel() % np.uint8(highest)
+    checks = np.zeros(count, np.uint16)
+    syndromes.compute(symbols.ravel(), bits, parities, checks)
+    rows, codes = np.arange(count, dtype=np.int32), np.full(count, CODE_OF_ONE, np.uint8)
+    syndromes.restore((own / highest).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received)
+    return (received.reshape(symbols.shape) == symbols).all(1), checks == 0
+
+
+@pytest.mark.parametrize("bits", [4, 5])
+def test_syndromes_correct_the_values_beyond_half_the_range(bits: int) -> None:
+    draw = np.random.default_rng(0)
+    points = draw.integers(-1000, 1000, (200, BLOCK))
+    gaps = draw.normal(0, 2**bits / 12, points.shape)
+    assert (np.abs(gaps) > 2**bits / 4).any(1).mean() > 0.4, "these blocks would be misread without correction"
+    symbols = (points % 2**bits).astype(np.uint8)
+    is_right, passes = restored(symbols, points + gaps, bits)
+    assert is_right.mean() > 0.98 and np.array_equal(is_right, passes)
+
+
+def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
+    draw = np.random.default_rng(1)
+    points = draw.integers(-1000, 1000, (500, BLOCK))
+    gaps = draw.normal(0, 1, points.shape)
+    gaps[:, 7] = 8.0  # it looks like no difference at all
+    symbols = (points % 16).astype(np.uint8)
+    is_right, passes = restored(symbols, points + gaps, 4)
+    assert not is_right.any() and not passes.any()
+
+
+def exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
+    """After 15 steps and exchanges: the bytes of the last one, and the share of the squared distance that it left."""
+    i, j = members
+    for _ in range(15):
+        i.step(0.01)
+        j.step(0.01)
+        before, apart = total(i, j), np.square(i.x - j.x).sum()
+        done = i.exchange_with(j, **options)
+        assert np.abs(total(i, j) - before).max() < 1e-5
+    assert done.offerer.failed == 0
+    return len(done.offer) + len(done.answer), float(np.square(i.x - j.x).sum() / apart)
+
+
+def test_a_compact_exchange_removes_more_distance_for_each_byte(new_store: NewStore) -> None:
+    plain, plain_left = exchanges(pair(new_store, blocks=60))
+    compact, left = exchanges(pair(new_store, blocks=60), is_compact=True)
+    assert compact < 0.82 * plain and (1 - left) / compact > 1.15 * (1 - plain_left) / plain
+
+
+def test_five_compact_bits_are_more_precise_than_four_plain_ones(new_store: NewStore) -> None:
+    plain, plain_left = exchanges(pair(new_store, blocks=60))
+    compact, left = exchanges(pair(new_store, blocks=60), is_compact=True, bits=5)
+    assert compact < 1.15 * plain and left < 0.4 * plain_left
+
+
+def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:
+    noise = []
+    for is_compact in (False, True):
+        i, j = pair(array_store, movement=0.0)
+        for member in (i, j):
+            member.x += np.random.default_rng(member.key[0]).normal(0, 5e-4, i.x.size).astype(np.float32)
+            member.ranges[:] = 0.04 if is_compact else 0.04 * 2**0.5  # the same lattice
+        i.exchange_with(j, is_compact=is_compact)
+        noise.append(np.square(i.x - j.x).sum())
+    assert noise[1] < 0.3 * noise[0]
+
+
+@pytest.mark.parametrize("bits", [3, 8])
+def test_other_widths_have_no_compact_form(bits: int) -> None:
+    assert not pair(array_store)[0].offer(bits=bits, is_compact=True).is_compact
+
+
+def deflated(levels: bytes) -> bytes:
+    return zlib.compress(levels, wbits=-zlib.MAX_WBITS)
+
+
+@pytest.mark.parametrize(
+    ("levels", "reason"),
+    [
+        (b"\xff" * 9, "not deflate"),
+        (deflated(bytes(BLOCK - 1)), "expected exactly 256"),
+        (deflated(bytes(10**7)), "expected exactly 256"),
+        (deflated(bytes(BLOCK)) + b"x", "expected exactly 256"),
+        (deflated(bytes(BLOCK))[:-1], "expected exactly 256"),
+        (deflated(bytes([8]) * BLOCK), "expected -7 to 7"),
+        (deflated(bytes([128]) * BLOCK), "expected -7 to 7"),
+    ],
+    ids=["garbage", "too few", "too many", "bytes after them", "cut off", "too high", "too low"],
+)
+def test_a_malformed_compact_answer_is_refused(levels: bytes, reason: str) -> None:
+    offered = Offered(np.zeros(1, np.int32), np.full(1, 100, np.uint8), 4, with_momentum=False, is_compact=True)
+    body = join(Part("failed_bitmap", b"\0"), Part("ranges", b"d"), Part("levels", levels, is_uniform=True)).body
+    with pytest.raises(PeerError, match=reason):
+        decode_answer(body, offered)
