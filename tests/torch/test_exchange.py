@@ -85,7 +85,7 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
                 parameter.grad = torch.randn_like(parameter)
             optimizer.step()
             replica.store.model.check()
-        done = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_moments=True).offerer
+        done = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_square_means=True).offerer
         assert done.momentum_mixed == done.blocks - done.failed
         failed += done.failed
     apart = (first.weight - second.weight).detach().float().std()
