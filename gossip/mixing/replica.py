@@ -32,7 +32,7 @@ from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
 from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
-from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import Projecting
@@ -341,7 +341,7 @@ class Replica:
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
         self._mixed_with[mixed] = tag_of(update.peer)
-        self.outer.on_update(update.blocks, update.change)
+        self.outer.on_update(update.blocks, update.levels, update.by)
         if self._coarseness is not None:
             self._coarseness[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))
@@ -352,12 +352,11 @@ class Replica:
         if not momentum:
             self.outer.forget(blocks)
             return
+        blocks = blocks[self.in_flight[blocks] == 0]  # the others have made their step for that exchange
         x, rows = store.x.reshape(-1, BLOCK), store.rows_of(blocks)
-        # A block in flight has made its step for that exchange.
-        is_due = (self.in_flight[blocks] == 0) & (np.abs(x[rows]).max(1) <= MAGNITUDE_MAX)
-        blocks, rows = blocks[is_due], rows[is_due]
-        change = self.outer.step(blocks, x[rows], momentum) * store.trained(blocks)
-        x[rows] += change
+        change = self.outer.step(blocks, values := x[rows], momentum)
+        change *= store.trained(blocks)
+        x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
     def _quantised(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:

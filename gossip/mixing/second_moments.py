@@ -26,6 +26,7 @@ from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX,
 # The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
 # mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
 STEP_MAX = 4.0
+SILENT = 1e-20  # a group's mean below this share of a peer's counts as 0, so that its factor fits into a float32
 SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
 
 
@@ -42,7 +43,7 @@ class SecondMoments(NamedTuple):
         unit, _ = self._scale()
         if unit == 0.0:
             return None
-        means = self._groups()[blocks].mean(2, dtype=np.float64) / unit
+        means = _means(self._groups()[blocks]) / unit
         with np.errstate(divide="ignore", invalid="ignore"):
             codes = np.nan_to_num(np.rint(CODE_OF_ONE + CODES_PER_OCTAVE / 2 * np.log2(means)))
         return SquareMeans(codes.clip(0, RANGE_CODE_MAX).astype(np.uint8))
@@ -55,11 +56,13 @@ class SecondMoments(NamedTuple):
         unit, ceiling = self._scale()
         if unit == 0.0:
             return 0
-        own, theirs = self._groups()[blocks], unit * np.square(RANGES[given.codes])[:, :, None]
-        ours = own.mean(2, dtype=np.float64, keepdims=True)
-        with np.errstate(divide="ignore", invalid="ignore"):
-            shape = np.where(ours > 0, own / ours, 1.0)
-        mixed = np.minimum(shape * ((ours + theirs) / 2), ceiling)
+        mixed, theirs = self._groups()[blocks], unit * np.square(RANGES[given.codes])
+        ours = _means(mixed)
+        is_silent = ~(ours > SILENT * theirs)  # its values have no shape to keep
+        mixed[is_silent], ours[is_silent] = unit, unit
+        wanted = np.minimum((np.where(is_silent, 0.0, ours) + theirs) / 2, ceiling)
+        mixed *= (wanted / ours).astype(np.float32)[:, :, None]
+        np.minimum(mixed, ceiling, out=mixed)
         if self.means is not None:
             mixed = np.maximum(mixed, self.least * self.means.reshape(self._groups().shape)[blocks] ** 2)
         self._groups()[blocks] = mixed
@@ -79,6 +82,12 @@ class SecondMoments(NamedTuple):
         some = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
         unit = float(some.mean(dtype=np.float64))
         return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
+
+
+def _means(groups: Vector) -> NDArray[np.float64]:
+    """Over the last of three axes; `einsum` is several times faster there than `mean`."""
+    sums: Vector = np.einsum("ijk->ij", groups)
+    return sums.astype(np.float64) / groups.shape[2]
 
 
 def least(betas: tuple[Any, Any], steps: Any) -> Any:

@@ -11,6 +11,7 @@ from gossip.mixing.replica import Replica, exchange
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update
 from gossip.rule import low_rank
+from gossip.rule.outer_momentum import OuterMomentum
 
 
 def warm_up() -> None:
@@ -18,7 +19,10 @@ def warm_up() -> None:
     low_rank.warm_up()
     ones, trust = np.ones(BLOCK, np.float32), Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
+    outer, block = OuterMomentum(1), np.zeros(1, np.int32)
+    outer.step(block, ones[None], 0.5)
     for kind in (np.int8, np.float32):
+        outer.on_update(block, np.ones((1, BLOCK), kind), np.ones(1, np.float32))
         trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), kind), np.ones(1, np.float32), 1.0))
     first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), PlainMoments(ones))) for _ in range(2))
     exchange(first, second, 1.0, with_moments=True)

@@ -15,8 +15,12 @@ Anchors are never sent. The exchange averages both sides' v all the same, becaus
 
 from __future__ import annotations
 
-import numpy as np
+from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.kernels import anchors
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats
 
@@ -40,28 +44,20 @@ class OuterMomentum:
 
         Args:
             blocks: int32[n].
-            values: float32[n, BLOCK], finite.
+            values: float32[n, BLOCK]. A block that is not finite loses its anchor.
             momentum: mu, from 0 to below 1.
         """
         if not self._levels.size:
             self._levels = np.zeros((self._scales.size, BLOCK), np.int16)
-        is_known, before = self._scales[blocks, None] > 0, self._anchors(blocks)
-        self._set_anchors(blocks, values)
-        return (self._anchors(blocks) - before) * (is_known * np.float32(momentum))
+        change = np.empty_like(values)
+        anchors.step(self._levels, self._scales, LEVEL_MAX, blocks, values, float(momentum), change)
+        return change
 
-    def on_update(self, blocks: Blocks, update: Floats) -> None:
-        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
-        if (is_known := self._scales[blocks] > 0).any():
-            known = blocks[is_known]
-            self._set_anchors(known, self._anchors(known) + FOLLOWED * update[is_known])
+    def on_update(self, blocks: Blocks, levels: NDArray[Any], by: Floats) -> None:
+        """An exchange has added levels[n, BLOCK] times by, float32[n], to these blocks, int32[n]."""
+        if self._levels.size:
+            anchors.add(self._levels, self._scales, LEVEL_MAX, blocks, levels, FOLLOWED * by)
 
     def forget(self, blocks: Blocks | slice = slice(None)) -> None:
         """Drop the anchors of blocks that were replaced, or averaged without momentum."""
         self._scales[blocks] = 0.0
-
-    def _anchors(self, blocks: Blocks) -> Floats:
-        return self._levels[blocks] * self._scales[blocks, None]
-
-    def _set_anchors(self, blocks: Blocks, values: Floats) -> None:
-        self._scales[blocks] = np.abs(values).max(1) / np.float32(LEVEL_MAX) + np.float32(1e-30)
-        self._levels[blocks] = np.rint(values / self._scales[blocks, None])

@@ -1,0 +1,54 @@
+"""The arithmetic of outer momentum's anchors (rule/outer_momentum.py), which are integers with a scale for each block.
+
+levels: int16[all blocks, BLOCK]. scales: float32[all blocks], 0 where a block has no anchor. most: the largest level.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.compiling import kernel
+from gossip.kernels.momentum import largest_magnitude
+
+
+@kernel
+def put(levels, scales, most, block, values, peak):
+    """Round values, float32[BLOCK], and make them this block's anchor. peak: their largest magnitude."""
+    scales[block] = np.float32(peak / most) + np.float32(1e-30)
+    per_level = np.float32(1.0) / scales[block]
+    for c in range(BLOCK):
+        levels[block, c] = np.int32(np.rint(values[c] * per_level))
+
+
+@kernel
+def step(levels, scales, most, blocks, values, momentum, change):
+    """Move anchors to these values, float32[n, BLOCK], and write momentum times their movement to `change`, as large.
+
+    That is 0 for a block that had no anchor. One that is not finite loses its anchor.
+    """
+    for n in range(blocks.size):
+        block, peak = blocks[n], largest_magnitude(values[n])
+        before = scales[block]
+        if not peak <= MAGNITUDE_MAX:
+            scales[block] = 0.0
+            change[n] = 0.0
+            continue
+        for c in range(BLOCK):
+            change[n, c] = np.float32(levels[block, c]) * before
+        put(levels, scales, most, block, values[n], peak)
+        after, factor = scales[block], np.float32(momentum if before > 0 else 0.0)
+        for c in range(BLOCK):
+            change[n, c] = factor * (np.float32(levels[block, c]) * after - change[n, c])
+
+
+@kernel
+def add(levels, scales, most, blocks, update, by):
+    """Add update[n, BLOCK] times by, float32[n], to the anchors that these blocks have."""
+    values = np.empty(BLOCK, np.float32)
+    for n in range(blocks.size):
+        block, scale = blocks[n], scales[blocks[n]]
+        if scale > 0:
+            for c in range(BLOCK):
+                values[c] = np.float32(levels[block, c]) * scale + np.float32(update[n, c]) * by[n]
+            put(levels, scales, most, block, values, largest_magnitude(values))
