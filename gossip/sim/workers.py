@@ -7,6 +7,7 @@ core, so the CPU time of exchanges delays its next step.
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 from gossip.protocol.exchanging.pacing import first_period
@@ -41,6 +42,8 @@ class StagedWorkers:
         if not stages:
             return
         if ends_here(value := stages[0].work(value)):
+            if isinstance(value, ev.CheckpointSaved):  # it has real times, with which a seed would not replay the run
+                value = replace(value, copy_s=0.0, seconds=takes_s)
             self._answer(value, takes_s)
         else:
             self._continue(stages[1:], value, takes_s)
