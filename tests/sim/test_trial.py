@@ -164,7 +164,9 @@ def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("plant", "rule"), [(device_adds_twice, "the sum"), (mean_with_own_values, "the same model")])
+@pytest.mark.parametrize(
+    ("plant", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
+)
 def test_a_fault_in_the_streamed_path_is_caught(
     plant: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -185,7 +185,7 @@ def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
     for model in models:
         model.add(np.arange(model.blocks, dtype=np.int32), 1e-3 * torch.randn(model.blocks, 256).numpy())
     gpu.take_counts()
-    assert exchange(a, b, 0.4, with_moments=with_moments)
+    assert exchange(a, b, 0.4, with_square_means=with_moments)
     assert gpu.take_counts() == (3 + 4 * (1 + with_moments), 4, 4)
 
 
