@@ -32,6 +32,7 @@ class Projecting:
         self._momentum = found if isinstance(found := store.moments, np.ndarray) else None
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)  # with each tensor's next projections
         self._open: dict[int, Subspace] = {}  # by exchange id
+        self._sent: dict[int, tuple[Vector, float]] = {}  # under delay: the projections of x, and their weight
         self._paid_at = 0.0  # our step from which the link's budget allows more projections
 
     @property
@@ -58,6 +59,8 @@ class Projecting:
         self.are_factors_due[first : first + count] = False
         data, subspace = self.low_rank.offer(x, movement, sent, group, weights, factors)
         self._open[exchange_id] = subspace
+        if policy.config.rule.is_delayed(policy.rule_state.round_trip):
+            self._sent[exchange_id] = subspace.project(x), weights[0]
         # Steps since the last offer count too, up to as many as this one costs.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
         self._paid_at = max(self._paid_at, policy.steps - cost) + cost
@@ -82,15 +85,25 @@ class Projecting:
     def apply(
         self, exchange_id: int, answer: Projections | None, mixed: MixStatistics, peer: bytes, is_late: bool
     ) -> None:
-        """After the answer's blocks. A late answer's momentum is out of date."""
+        """After the answer's blocks. A late answer's momentum is out of date.
+
+        Under delay, the update leads towards the peer from where x is now, not from where it was offered. That gives up
+        the sum of both models, but steps and other answers have often changed the difference beyond recognition.
+        """
+        sent = self._sent.pop(exchange_id, None)
         if self._open.pop(exchange_id, None) is None or answer is None:
             return
+        if sent is not None:
+            projections, weight = sent
+            moved = answer.subspace.project(self._x) - projections
+            answer = answer._replace(of_x=answer.of_x + np.float32(weight) * moved)
         bound, momentum = self._bound(mixed), None if is_late else self._momentum
         if bound and self.low_rank.apply(momentum, answer, bound, partial(self._move, peer)):
             self._average_factors(answer)
 
     def forget(self, exchange_id: int) -> None:
         self._open.pop(exchange_id, None)
+        self._sent.pop(exchange_id, None)
 
     def _factors(self, group: Group) -> bytes:
         own = self._store.moments

@@ -11,7 +11,7 @@ For one member with the model x. disagreement.py measures the period tau, the sp
     offer           (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step, by candidates.py;
                     n = h, or with Adam or long delay max(h, g)
                     and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s,
-                    as far as the link's budget pays for them
+                    with max(h, g) for h under long delay, and as far as the link's budget pays for them
     exchange        blocks: outer_momentum.py;   then d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
@@ -162,20 +162,28 @@ class Rule:
         """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
         state.measured.on_update(blocks, update)
 
+    def is_delayed(self, round_trip: int) -> bool:
+        """Whether answers that take so many steps come too late to show h, and out of date for projections."""
+        return round_trip > self.window_steps
+
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
         """How far both sides move towards each other's projections, 0 to 0.5: those of x, and of the momentum.
 
         awaited: our other offers that are unanswered. round_trip: in steps. Projections of all these offers, and of the
         peers' own, remove the same difference, so they share it, as Metropolis weights do (Xiao & Boyd 2004).
+        Under delay, each answer moves x from where it is by then (mixing/projecting.py), so none repeats another.
         """
         weight = 1 / (2 + max(1, awaited))
-        return weight, 1.5 * weight * self.momentum_decay ** max(1, round_trip)
+        return 1 / 3 if self.is_delayed(round_trip) else weight, 1.5 * weight * self.momentum_decay ** max(
+            1, round_trip
+        )
 
     def controls(self, state: State, progress: float) -> Controls:
         """What holds for the next step. progress: of the run, 0 to 1."""
         h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
         # The spread underrates what Adam needs, whose steps stay long however noisy they are; and delay hides h.
-        need = max(h, separation) if state.layout.is_adam or state.round_trip > self.window_steps else h
+        drifting = max(h, separation) if self.is_delayed(state.round_trip) else h
+        need = max(drifting, separation) if state.layout.is_adam else drifting
         momentum = self.momentum(state, progress)
         for_noise = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
@@ -183,7 +191,7 @@ class Rule:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
         cut = max(momentum, min(self.outer_momentum, CUT_MAX) * separation)
         shortening = math.sqrt(1 - cut) if state.layout.is_adam else 1 - cut
-        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + h * (self.rank - 1))))
+        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + drifting * (self.rank - 1))))
         affordable = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
             share=min(self.share_max, (1 - need) * for_noise + need * self.share_max),

@@ -107,6 +107,7 @@ def test_members_that_are_far_apart_send_more_where_delay_hides_why() -> None:
     state = apart(0.9)
     assert RULE.controls(state, 0.5).share < RULE.share_max / 5
     state.round_trip = 32
+    assert RULE.controls(state, 0.5).rank == RULE.rank
     assert RULE.controls(state, 0.5).share == RULE.controls(apart(0.9, is_adam=True), 0.5).share == RULE.share_max
 
 

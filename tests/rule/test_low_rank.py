@@ -64,6 +64,17 @@ def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str)
     np.testing.assert_allclose(ours + theirs, total, atol=1e-5)
 
 
+@pytest.mark.parametrize("round_trip", [2, 32])
+def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(round_trip: int) -> None:
+    i, j = member(1), member(2)
+    i.replica.policy.rule_state.round_trip = round_trip
+    peer, apart = j.x.copy(), norm(i.x - j.x)
+    answer = respond(j, offer(i, ONE_BLOCK))
+    i.x[:] = peer  # as if other exchanges had brought it there
+    apply(i, answer)
+    assert (norm(i.x - peer) < 0.2 * apart) == (round_trip == 32)
+
+
 def test_what_the_blocks_have_averaged_is_not_averaged_again() -> None:
     i, j = member(1), member(2)
     exchange(i, j, 1.0)
