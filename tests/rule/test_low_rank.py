@@ -69,7 +69,7 @@ def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(r
     i, j = member(1), member(2)
     i.replica.policy.rule_state.round_trip = round_trip
     peer, apart = j.x.copy(), norm(i.x - j.x)
-    answer = respond(j, offer(i, ONE_BLOCK))
+    answer = respond(j, offer(i, ONE_BLOCK)).body
     i.x[:] = peer  # as if other exchanges had brought it there
     apply(i, answer)
     assert (norm(i.x - peer) < 0.2 * apart) == (round_trip == 32)
