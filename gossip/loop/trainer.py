@@ -6,7 +6,9 @@ The user's thread makes the steps, and has its own part in steps.py. The trainer
 from __future__ import annotations
 
 import math
+import statistics
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -26,6 +28,8 @@ from gossip.protocol.interface import events as ev
 from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.transfer import Fragments, ModelTransfer
+
+TIMED_REPORTS = 3  # the duration of a step is their median
 
 
 class LoopTrainer:
@@ -65,6 +69,7 @@ class LoopTrainer:
         self.batch, self.learning_rate, self.rate_scale = 1, 0.0, 1.0  # the core sets these; only the last one counts
         self._reported_steps = self._reported_period = steps
         self._clock, self._reported_at_s = clock, clock()
+        self._step_times_s: deque[float] = deque(maxlen=TIMED_REPORTS)
 
     # -- Whole models, on the user's thread ------------------------------------------------------------
 
@@ -171,9 +176,14 @@ class LoopTrainer:
         self.sync.news.set()
 
     def _report(self) -> ev.StepsDone:
-        """A step counts until the next one: only the user knows how much of that is CPU time."""
+        """A step counts until the next one: only the user knows how much of that is CPU time.
+
+        A loop also waits for others, evaluates and saves. The median keeps such a pause from counting as slow steps.
+        It is taken over reports, since a GPU's steps return at once until one of them waits for all.
+        """
         now, steps = self._clock(), self.steps
-        step_s = (now - self._reported_at_s) / max(1, steps - self._reported_steps)
+        self._step_times_s.append((now - self._reported_at_s) / max(1, steps - self._reported_steps))
+        step_s = statistics.median_low(self._step_times_s)
         self._reported_steps, self._reported_at_s, self.sync.report_at = steps, now, math.inf
         return steps_done(self, self.loss, step_s, step_s)
 

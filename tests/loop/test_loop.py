@@ -203,6 +203,17 @@ def test_a_loop_reports_ever_sooner_as_the_end_comes_near() -> None:
     assert reported == [32, 48, 56, 60, 62, 63, 64]
 
 
+@pytest.mark.parametrize("gaps_s", [(30, 1, 1, 1), (1, 1, 30, 1)], ids=["waits for others", "evaluates"])
+def test_reported_step_time_leaves_out_a_pause(gaps_s: tuple[float, ...]) -> None:
+    now, reported = 0.0, []
+    loop = LoopTrainer(model(Weights()), seed=1, clock=lambda: now)
+    for gap_s in gaps_s:
+        now += gap_s
+        loop.sync.count()
+        reported.append(loop.poll().step_s)
+    assert reported[1:] == [1, 1, 1]
+
+
 def test_a_checkpoint_is_the_users_and_done_at_once() -> None:
     """The node would report each second that it waits for one."""
     told: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()

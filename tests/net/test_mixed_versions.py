@@ -89,8 +89,8 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
             assert time.perf_counter() < deadline and all(member.poll() is None for member in members.values())
             time.sleep(0.2)
 
-    def averaged_blocks_with(member: str) -> set[str]:
-        return {event["peer"] for event in events(member, "exchange_mixed") if event["blocks_failed"] < event["blocks"]}
+    def averaged_second_moments_with(member: str) -> set[str]:
+        return {event["peer"] for event in events(member, "exchange_mixed") if event["momentum_mixed"]}
 
     with contextlib.ExitStack() as stack:
         command(new, "identity", "--name", "Anna")
@@ -98,9 +98,10 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
         key = events("older", "started")[0]["key"]
         only_older = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
         start("last", new, replace(older_ticket, seeds=only_older).text())
-        wait_until(lambda: all(len(averaged_blocks_with(name)) == 2 for name in ("older", "first", "last")))
-        # Second moments are not averaged with the older member, which reads neither factors nor means.
-        assert not any(event["momentum_mixed"] for event in events("older", "exchange_mixed"))
+        # With the older member they travel in blocks, which events count. The new ones send each other factors.
+        wait_until(
+            lambda: [len(averaged_second_moments_with(name)) for name in ("older", "first", "last")] == [2, 1, 1]
+        )
         wait_until(lambda: all(len({each["peer"] for each in events(name, "exchange_mixed")}) == 2 for name in members))
 
         for environment, folder in ((old, "first"), (new, "older")):
