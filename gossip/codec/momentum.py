@@ -14,11 +14,16 @@ import numpy as np
 
 from gossip.codec.bits import take_array, take_range_codes
 from gossip.codec.body import Part, Reader
+from gossip.kernels.blocks import BLOCK
 from gossip.kernels.momentum import BLOCK_BYTES
+from gossip.kernels.ranges import CODES_PER_OCTAVE
 
 KEY = struct.Struct("<Q")
 MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
 GROUPS = 8  # of consecutive values in a block, each with one mean of its second moments
+# Up to version 0.5.0, second moments travel in momentum's form: a block has the largest root as its scale, and each
+# value one of four levels, a factor of 4 apart. `signs` has a level's low bit, and `outer` its high one.
+TOP_LEVEL, CODES_PER_LEVEL = 3, 2 * CODES_PER_OCTAVE
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,23 @@ class SquareMeans:
     def only(self, chosen: np.ndarray) -> SquareMeans:
         """The means of the blocks for which chosen, bool[n], is true."""
         return SquareMeans(self.codes[chosen])
+
+    def to_older(self) -> Momentum:
+        """For a member of version 0.5.0 or older: each value gets the level that is nearest to its group's."""
+        scales = self.codes.max(1)
+        below = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
+        levels = (TOP_LEVEL - below).astype(np.uint8).repeat(BLOCK // GROUPS)
+        low, high = (np.packbits(levels & bit, bitorder="little") for bit in (1, 2))
+        return Momentum(0, scales, low, high)
+
+    @classmethod
+    def from_older(cls, moments: Momentum) -> SquareMeans:
+        """The means of the second moments that a member of version 0.5.0 or older has sent."""
+        low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.outer))
+        octaves = (low + 2.0 * high - TOP_LEVEL) * CODES_PER_LEVEL / CODES_PER_OCTAVE
+        means = np.exp2(2 * octaves).reshape(-1, GROUPS, BLOCK // GROUPS).mean(2)
+        codes = moments.codes[:, None] + np.rint(CODES_PER_OCTAVE / 2 * np.log2(means))
+        return cls(codes.clip(0).astype(np.uint8))
 
 
 BlockMoments = Momentum | SquareMeans

@@ -124,9 +124,12 @@ class ArrayStore(ParameterStore):
         if not coder.needs_survey:
             due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
         coder.measure(self.x, drift, due)
+        span = slice(due[0], due[-1] + 1)
         if (moments := self._optimizer.second_moments) is not None:
-            span = slice(due[0], due[-1] + 1)
             self.gradient_squares[span] = np.einsum("ij->i", moments.squares.reshape(-1, BLOCK)[span])
+        elif self.momentum is not None:
+            rows = self.momentum.reshape(-1, BLOCK)[span]
+            self.gradient_squares[span] = np.einsum("ij,ij->i", rows, rows)
         self._surveyed = (self._surveyed + due.size) % self.blocks
         if not self._surveyed:
             coder.on_surveyed()

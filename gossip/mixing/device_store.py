@@ -1,8 +1,8 @@
 """A parameter store for a large model that stays in its owner's tensors, perhaps on a GPU, and is never copied whole.
 
 Opening blocks fetches them in one transfer, and closing them adds to the tensors what has changed. In place of `ref`,
-each block keeps a sketch of 32 bytes from when it was last mixed. Offers go through the model slice by slice, as in
-Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512). The update rule sees an evenly spread sample of the blocks.
+each block keeps a sketch of 32 bytes from when it was last mixed. Each offer measures the drift in the next slice of
+the model, and chooses within one region (regions.py). The update rule sees an evenly spread sample of the blocks.
 
 It works only with the lattice codec, and without low-rank averaging, which reads whole tensors.
 """
@@ -20,13 +20,15 @@ from gossip.codec.offer import BITS, offer_blocks_max
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.device_model import SKETCH, SUMMED, DeviceModel, sketch_of
+from gossip.mixing.regions import Regions
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.store import Moments, ParameterStore, is_finite
 from gossip.mixing.update import Update
 from gossip.rule import Layout
 
-SLICE_OFFERS = 3  # a slice has so many times the blocks of an offer; more choose better, and take more time to survey
+SLICE_OFFERS = 8  # a slice has so many times the blocks of an offer; more choose better, and take more time to survey
+SURVEYED_MAX = 1 << 14  # blocks in a slice
 RULE_SAMPLE = 128  # blocks that the rule sees
 MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
 # A drift below this share of a sketch's squared norm counts as 0: the device and NumPy round their sums differently.
@@ -53,6 +55,7 @@ class DeviceStore(ParameterStore):
         self._open = np.zeros(0, np.int32)
         self._sketches = _finite(model.sketch(0, model.blocks))
         self._next = int(np.random.default_rng(seed).integers(model.blocks))  # else all would offer the same blocks
+        self._regions = Regions(model.blocks, seed)
         self._stride = model.trained_blocks // RULE_SAMPLE | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
         stride = model.trained_blocks // MOMENTS_SAMPLE | 1
@@ -68,19 +71,21 @@ class DeviceStore(ParameterStore):
         return self._coder
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Estimates the drift in the next slice, and an offer chooses within that."""
+        """Estimates the drift in the next slice, and draws the region from which an offer chooses."""
         coder.on_surveyed()
-        first = max(0, min(self._next, self.blocks - SLICE_OFFERS * offered))  # the last slice is as long as others
-        end = min(self.blocks, first + SLICE_OFFERS * offered)
-        if offered:
-            self._next = end % self.blocks
-            found = self.model.sketch(first, end, self.has_second_moments)
-            self.gradient_squares[first:end] = found[:, SKETCH:].sum(1)
-            with np.errstate(over="ignore", invalid="ignore"):
-                moved = np.square(found[:, :SKETCH] - self._sketches[first:end]).sum(1)
-                moved[moved < SKETCH_ROUNDING * np.square(self._sketches[first:end]).sum(1)] = 0.0
-            drift[first:end] = np.where(np.isfinite(moved), moved, -1.0)
-        return slice(first, end)
+        if not offered:
+            return slice(0, 0)
+        count = min(self.blocks, SLICE_OFFERS * offered, SURVEYED_MAX)
+        first = min(self._next, self.blocks - count)  # the last slice is as long as others
+        span = slice(first, first + count)
+        self._next = span.stop % self.blocks
+        sums = self.model.sketch(span.start, span.stop, self.has_second_moments)
+        self.gradient_squares[span] = sums[:, SKETCH:].sum(1)
+        with np.errstate(over="ignore", invalid="ignore"):
+            moved = np.square(sums[:, :SKETCH] - self._sketches[span]).sum(1)
+            moved[moved < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
+        drift[span] = np.where(np.isfinite(moved), moved, -1.0)
+        return self._regions.draw(span, drift, self.gradient_squares)
 
     @contextmanager
     def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:

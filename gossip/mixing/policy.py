@@ -58,7 +58,10 @@ class ExchangePolicy:
         """
         by_age = AGE_SCORE * ages.astype(np.float32)
         if self._is_paused:  # the final averaging must reach every block with every partner, whatever the rule prefers
-            return drift + np.where(candidates.is_same_peer, by_age / np.float32(1e6), by_age)
+            scores = drift + np.where(candidates.is_same_peer, by_age / np.float32(1e6), by_age)
+            # Running statistics come first: on a slow link, only a round's first pieces have the bits that they need.
+            scores[candidates.has_statistics & ((drift > 0) | ~candidates.is_same_peer)] = np.inf
+            return scores
         self.rule_state.candidates = candidates
         scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
         if scores.shape != drift.shape or not scores.min() >= 0.0:

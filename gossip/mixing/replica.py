@@ -93,6 +93,9 @@ class Replica:
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
         self._mixed_with = np.zeros(store.blocks, np.int32)  # the `tag_of` the peer in that exchange
         self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
+        self._has_statistics = np.zeros(store.blocks, np.bool_)
+        for span in store.statistics:
+            self._has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
         self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
 
@@ -126,7 +129,7 @@ class Replica:
                 times, and swarms diverge at a round trip of two exchange periods.
             with_moments: Send momentum, or the factors of Adam's second moments, and ask for the peer's.
             with_square_means: Where there are no such factors, send the means of the blocks' second moments, and ask
-                for the peer's.
+                for the peer's. Without this, `with_moments` sends them in the larger form of version 0.5.0.
             bits: For each value, with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
             is_compact: Take the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
@@ -142,8 +145,8 @@ class Replica:
         elif projects and self.projecting.has_factors:
             self.projecting.are_factors_due |= with_moments
             with_moments = False
-        else:
-            with_moments = with_square_means and self.policy.controls.second_moments > 0
+        elif with_square_means:
+            with_moments = self.policy.controls.second_moments > 0
         if projects:
             fraction = min(fraction, (self._room(bits, with_moments) - 1) / self.store.layout.exchanged)
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
@@ -154,7 +157,7 @@ class Replica:
             self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
             if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
                 return None
-            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks), is_compact)
+            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks, with_square_means), is_compact)
         awaited = sum(not each.is_given_up for each in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
@@ -171,6 +174,7 @@ class Replica:
         ages = np.maximum(self.counts.exchanges - self._mixed_at[among], 0)
         squares, last = self.store.gradient_squares[among], self._mixed_with[among]
         candidates = Candidates.of(among, squares, last, count * BLOCK / self.store.exchanged, peer, turn)
+        candidates = candidates._replace(has_statistics=self._has_statistics[among])
         scores = self.policy.scores(drift, ages, candidates)
         lost = self.coder.lost_blocks() - among.start
         scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
@@ -221,7 +225,7 @@ class Replica:
             self.store.survey(self.coder, self._drift, 0)
         awaited = [self._open[number].offered.blocks for number in crossing if number in self._open]
         unmoved = np.isin(blocks, np.concatenate(awaited)) if awaited else np.zeros(blocks.size, np.bool_)
-        with self.store.open(blocks, with_moments and self._can_average(offer.part.momentum)) as moments:
+        with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
             self._step_outer(blocks)
             ours = None if theirs is None else theirs.subspace.project(self.store.x)
             answer, done = self._answer_blocks(offer.part, unmoved, moments, peer)
@@ -246,7 +250,7 @@ class Replica:
                 self.outer.forget(blocks[is_coarse])
         mixed, own, averaged = _without(blocks, applied.failed), None, 0
         if offer.momentum is not None and is_followed and mixed.size:
-            own = self._quantised(moments, mixed)
+            own = self._quantised(moments, mixed, isinstance(offer.momentum, SquareMeans))
             averaged = self._average(moments, mixed, offer.momentum, ~applied.failed)
         self.counts.on_answered(done := MixStatistics.of(applied, averaged, is_followed))
         self._on_mixed(mixed, update, applied.failed)
@@ -279,7 +283,7 @@ class Replica:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
         self.policy.rule_state.round_trip = self.policy.steps - self._open.pop(exchange_id).step
-        with self.store.open(offered.blocks, self._can_average(answer.part.momentum) and not is_late) as moments:
+        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
             done = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, done, peer, is_late)
         if done.taken:
@@ -359,12 +363,14 @@ class Replica:
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
-    def _quantised(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:
+    def _quantised(self, moments: Moments, blocks: Blocks, reads_means: bool) -> BlockMoments | None:
+        """Our moments for a message. reads_means: the peer is newer than version 0.5.0."""
         if moments is None:
             return None
         rows = self.store.rows_of(blocks)
         if isinstance(moments, SecondMoments):
-            return moments.means_of(rows)
+            means = moments.means_of(rows)
+            return means if reads_means or means is None else means.to_older()
         self.counts.draws += 1
         key = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws))
         codes = np.empty(blocks.size, np.uint8)
@@ -372,15 +378,11 @@ class Replica:
         momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)
         return Momentum(int(key), codes, signs, outer)
 
-    def _can_average(self, given: BlockMoments | None) -> bool:
-        """Whether a peer's moments are of our kind. Up to version 0.5.0, second moments came in momentum's form."""
-        return isinstance(given, SquareMeans if self.store.has_second_moments else Momentum)
-
     def _average(self, moments: Moments, mixed: Blocks, given: BlockMoments, is_mixed: Mask) -> int:
         """Average our moments with a peer's, and count the blocks. is_mixed: which of `given` are those in `mixed`."""
         rows, given = self.store.rows_of(mixed), given if mixed.size == is_mixed.size else given.only(is_mixed)
-        if isinstance(moments, SecondMoments) and isinstance(given, SquareMeans):
-            return moments.mix(rows, given)
+        if isinstance(moments, SecondMoments):
+            return moments.mix(rows, given if isinstance(given, SquareMeans) else SquareMeans.from_older(given))
         if isinstance(moments, np.ndarray) and isinstance(given, Momentum):
             return int(momentum_kernels.mix(moments, rows, np.uint64(given.key), given.codes, given.signs, given.outer))
         return 0

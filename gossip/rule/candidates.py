@@ -2,8 +2,8 @@
 
 A difference d between two models raises the loss by about d^2 times the curvature, which is in proportion to the
 gradient's mean square v. At a given number of exchanges the sum of these losses is least if each block is averaged as
-often as the root of its v says. SGD's drift grows with v, and so does that by itself. Adam's does not, since it
-divides each step by that root.
+often as the root of its v says. Drift alone does not show that: Adam divides each step by that root, and SGD soon stops
+moving in steep directions. Running statistics drift most of all, but hardly affect the steps.
 
 It is worth most with the peer that is next in the cycle of our partners (protocol/exchanging/partners.py). That peer
 has probably waited as long as we have, and it has not yet got what our last exchange of the block brought.
@@ -24,6 +24,7 @@ from gossip.rule.layout import Floats
 # three times as much: by their drift, and by what their last exchanges have left.
 SAME_PEER = 0.3
 OUT_OF_TURN_MIN = 0.03  # so that a block whose next partner is slow takes another one in the end
+STATISTICS_WEIGHT = 0.01
 WEIGHT_MIN = 0.03  # as a share of the mean, so that every block has its turn
 
 
@@ -35,10 +36,11 @@ def tag_of(peer: bytes) -> int:
 class Candidates(NamedTuple):
     """The n blocks from which an offer is chosen."""
 
-    squares: Floats  # float32[n], the sum of Adam's second moments; 0 with other optimizers, and for running statistics
+    squares: Floats  # float32[n], the sum of Adam's second moments, or of the squared momentum; 0 without either
     is_same_peer: NDArray[np.bool_]  # last averaged with the peer that will get the offer
     is_turn: NDArray[np.bool_]  # that peer is the block's next partner, and we are the side that offers it
     out_of_turn: float = 1.0  # the weight of the other blocks
+    has_statistics: NDArray[np.bool_] | np.bool_ = np.False_  # of a batch normalisation
 
     @classmethod
     def of(
@@ -71,7 +73,8 @@ class Candidates(NamedTuple):
         """float32[n], above 0."""
         weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn))
         weights[self.is_same_peer] *= SAME_PEER
-        if (is_known := (self.squares > 0) & (self.squares < np.inf)).any():
+        weights[self.has_statistics] *= STATISTICS_WEIGHT
+        if (is_known := (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics).any():
             sizes = np.sqrt(self.squares[is_known])
             weights[is_known] *= np.maximum(sizes / sizes.mean(), WEIGHT_MIN)
         return weights

@@ -138,7 +138,7 @@ def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
 
 def test_offer_holds_the_free_blocks_that_moved_most(new_store: NewStore) -> None:
     """The model is so small that it is one slice of a device store."""
-    member = Member(new_store, np.zeros(2 * SLICE_OFFERS * BLOCK))
+    member = Member(new_store, np.zeros(6 * BLOCK))
     member.rows[[1, 3, 5]] = np.array([[0.5], [2.0], [1.0]])
     assert member.offer(0.3, 1).blocks.tolist() == [3, 5]
     blocks = member.offer(0.3, 2).blocks.tolist()
@@ -164,26 +164,25 @@ def test_offers_take_the_oldest_blocks_when_nothing_moves(new_store: NewStore) -
 
 @pytest.mark.parametrize("movement", [0.0, 0.01])
 def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStore, movement: float) -> None:
-    """Each pass through the model takes a third of every slice. The first pass begins anywhere."""
     i, j = pair(new_device_store, 1, movement, blocks=60)
     seen: set[int] = set()
-    for _ in range((SLICE_OFFERS + 1) * 5):
+    for _ in range(20):
         offer = i.offer(4 / 60)
-        assert np.ptp(offer.blocks) < SLICE_OFFERS * 4
         seen.update(offer.blocks.tolist())
         i.apply(j.respond(offer)[0])
     assert seen == set(range(60))
 
 
-def test_device_store_slices_find_the_blocks_that_moved_most(new_device_store: NewStore) -> None:
-    i, j = pair(new_device_store, 1, blocks=60)
-    while 59 not in (offer := i.offer(4 / 60)).blocks:  # to the end of a pass
-        i.apply(j.respond(offer)[0])
-    i.replica.forget(1)
-    moved = np.arange(1, 60, SLICE_OFFERS)
+def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_device_store: NewStore) -> None:
+    """All that move are in one of four slices, as with an output layer beside a large embedding."""
+    blocks, moved = 8 * SLICE_OFFERS, np.arange(10)
+    i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
-    offered = [i.offer(4 / 60, number).blocks for number in range(5)]
-    assert np.concatenate(offered).tolist() == moved.tolist()
+    for _ in range(8):  # the first pass begins anywhere
+        i.offer(2 / blocks)
+        i.replica.forget(1)
+    offered = [i.offer(2 / blocks, number).blocks for number in range(5)]
+    assert sorted(np.concatenate(offered)) == moved.tolist()
 
 
 def test_offer_is_whole_when_blocks_are_newer_than_the_restored_counters(
@@ -568,11 +567,20 @@ def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(
     assert np.nanmedian(np.nanstd(np.where(is_free, factors, np.nan), 1)) < 1e-4
 
 
-def test_second_moments_of_version_0_5_are_ignored(new_store: NewStore) -> None:
-    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, UNEVEN)
-    before, planes = j.adam.squares.copy(), np.zeros(BLOCKS * BLOCK_BYTES, np.uint8)
-    answer, done = j.respond(replace(i.offer(), momentum=Momentum(0, np.full(BLOCKS, 120, np.uint8), planes, planes)))
-    assert (answer.momentum, done.failed) == (None, 0) and np.array_equal(j.adam.squares, before)
+def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new_store: NewStore) -> None:
+    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, FIRST_HALF_SILENT)
+    mean, highest = j.adam.squares.mean(), np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
+    all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), highest, highest)
+    answer, done = j.respond(replace(i.offer(), momentum=all_at_the_mean))
+    assert isinstance(answer.momentum, Momentum) and done.momentum_mixed == BLOCKS
+    assert j.adam.squares[: DIM // 2].mean() == pytest.approx(mean / 2, rel=0.1)
+
+
+def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
+    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_older()
+    assert older.codes.tolist() == [120]
+    assert (older.signs[::4] // 255 + 2 * (older.outer[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
+    assert SquareMeans.from_older(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])

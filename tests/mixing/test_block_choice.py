@@ -1,0 +1,59 @@
+"""Which blocks an offer prefers, beside those that have moved most."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from gossip.codec.offer import SLICE_BLOCKS
+from gossip.kernels.blocks import BLOCK
+from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.regions import Regions
+from gossip.mixing.replica import Replica
+
+STATISTICS = [(slice(3 * BLOCK, 3 * BLOCK + 8), slice(3 * BLOCK + 8, 3 * BLOCK + 16))]
+
+
+def by_block(*values: float) -> np.ndarray:
+    return np.float32(values).repeat(BLOCK)
+
+
+def first_choice(replica: Replica, movement: np.ndarray) -> int:
+    replica.store.x += movement
+    return replica.offer(1, 0.25).part.blocks.item()
+
+
+def test_sgd_prefers_a_block_with_large_gradients() -> None:
+    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), PlainMoments(by_block(1, 5, 1, 1))))
+    assert first_choice(replica, by_block(0.3, 0.2, 0.1, 0.1)) == 1
+
+
+def test_running_statistics_wait_for_trained_blocks() -> None:
+    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
+    assert first_choice(replica, by_block(0.1, 0.2, 0.1, 1.0)) == 1
+
+
+def test_running_statistics_come_first_in_the_final_averaging() -> None:
+    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
+    replica.policy.on_pause()
+    assert first_choice(replica, by_block(0.1, 0.2, 0.1, 0.01)) == 3
+
+
+@pytest.mark.parametrize(
+    ("drift", "squares", "expected"),
+    [((1, 3, -1), (0, 0, 0), (0.25, 0.75, 0)), ((1, 1, 1), (9, 1, np.nan), (0.74, 0.25, 0.01))],
+)
+def test_regions_are_drawn_by_weighted_drift(drift: tuple, squares: tuple, expected: tuple) -> None:
+    regions = Regions(3 * SLICE_BLOCKS, seed=1)
+    measured = [np.float32(each).repeat(SLICE_BLOCKS) for each in (drift, squares)]
+    regions.draw(slice(0, 3 * SLICE_BLOCKS), *measured)
+    drawn = Counter(regions.draw(slice(0, 10), *measured).start // SLICE_BLOCKS for _ in range(400))
+    assert [drawn[region] / 400 for region in range(3)] == pytest.approx(expected, abs=0.06)
+
+
+def test_region_is_the_surveyed_one_where_nothing_has_moved() -> None:
+    blocks = SLICE_BLOCKS + 2
+    still = np.zeros(blocks, np.float32)
+    assert Regions(blocks, seed=1).draw(slice(blocks - 5, blocks), still, still) == slice(blocks // 2, blocks)
