@@ -402,7 +402,8 @@ class Node:
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
             return []
-        peer = self._choose_partner(now)
+        awaited = self.exchanges.open_partners() if self.pacing.is_measuring_link else []
+        peer = self._choose_partner(now, only=awaited[0] if awaited else None)
         return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.life.done.steps)
 
     def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
@@ -422,8 +423,8 @@ class Node:
             pacing.every_s,
             now,
             with_momentum=is_alike and pacing.sends_moments(self.life.done),
-            slots=pace.slots,
-            with_projections=projects,
+            slots=pacing.slots,
+            with_projections=projects and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
             with_square_means=is_alike and reads_means and pacing.shares_second_moments,
             is_compact=self._reads_compact(peer) and pacing.saves_bytes,
@@ -437,7 +438,8 @@ class Node:
             return []
         if not settling.is_in_pieces:
             return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
-        bits, slots = self.settings.last_bits, self.pacing.decision.slots
+        bits = self.settings.last_bits if settling.is_piece_fine(exchanges.share_under_way) else self.settings.bits
+        slots = self.pacing.decision.slots
         usual = self.pacing.share_with(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots or not (share := settling.piece(usual, exchanges.share_under_way)):
             return []

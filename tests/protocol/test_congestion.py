@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.congestion import (
     CongestionWindow,
@@ -95,3 +97,34 @@ def test_a_link_that_comes_again_begins_anew() -> None:
     assert windows.peers == 0
     windows.on_trip(A, lags(0.5, 0.5, ahead_s=-77.0), 1.1, 10_000, (1e9, 1e9), 9.0)
     assert windows.queues.theirs_s(A) == 0.0
+
+
+def after_train(delays_s: tuple[float, ...], peers: tuple[bytes, ...] = (A, A, A)) -> CongestionWindow:
+    """Our window after three offers that were sent at once, and took so long."""
+    windows = CongestionWindows()
+    for peer, there_s in zip(peers, delays_s, strict=True):
+        windows.on_trip(peer, lags(there_s, 0.01), there_s + 0.01, 4_000, (12_000, 12_000), there_s + 0.01)
+    return windows.ours
+
+
+def test_packet_train_sets_the_window_of_a_slow_link() -> None:
+    window = after_train((0.05, 0.1, 0.15))
+    assert window.has_queued and window.bytes == pytest.approx(40_000 * (0.06 + CONFIG.ours_target_s), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "peers"),
+    [((0.03, 0.032, 0.034), (A, A, A)), ((0.001, 0.002, 0.1), (A, A, A)), ((0.05, 0.1, 0.15), (A, B, A))],
+    ids=["10 mbit/s", "a busy moment", "different peers"],
+)
+def test_packet_train_leaves_the_window_of_other_links(delays_s: tuple, peers: tuple) -> None:
+    window = after_train(delays_s, peers)
+    assert not window.has_queued and window.bytes >= CONFIG.window_first_bytes
+
+
+@pytest.mark.parametrize(("one_way_s", "is_queue"), [(0.02, True), (0.3, False)])
+def test_delay_below_that_of_a_long_path_is_no_queue(one_way_s: float, is_queue: bool) -> None:
+    windows = CongestionWindows()
+    trips(windows, A, one_way_s, one_way_s, count=3)
+    trips(windows, A, one_way_s + 0.2, one_way_s, count=5, at=2.0)
+    assert windows.has_queued is is_queue

@@ -269,3 +269,32 @@ def test_without_somebody_of_the_plan_chance_decides(membership: Membership) -> 
     assert machine.partner is None
     mix(machine, EXCHANGES)
     assert machine.is_over([A, B], 0.3)
+
+
+def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
+    """A node with a slow link, which has answered this share of its only round."""
+    machine = settling(membership)
+    membership.set_status(has_slow_link=True)
+    machine.choose_form(all_know_pieces=True)
+    hear(membership, A, Phase.SETTLING)
+    assert not machine.is_over([A], 0.0)
+    machine.on_exchanged(A, AnswerReady(A, 1, b"", blocks=10, failed=0, offered=share), 0.0)
+    return machine
+
+
+def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: Membership) -> None:
+    machine = answering_pieces(membership, 0.97)
+    assert not machine.is_over([A], 0.1), "that piece may still come"
+    assert machine.is_over([A], 1.0) and not machine.is_cut_short
+
+
+def test_silent_partners_turn_is_taken_over_before_the_time_limit(membership: Membership) -> None:
+    machine, round_trip_s = answering_pieces(membership, 0.5), PATIENCE_S / 2
+    assert not machine.should_exchange(round_trip_s, 0.5, 1.0)
+    overdue_at = OVERDUE_S + 3 * round_trip_s
+    assert not machine.is_over([A], overdue_at) and machine.should_exchange(round_trip_s, 0.5, overdue_at)
+
+
+def test_only_the_first_pieces_of_a_round_are_fine(membership: Membership) -> None:
+    machine = answering_pieces(membership, 0.01)
+    assert machine.is_piece_fine(under_way=0.0) and not machine.is_piece_fine(under_way=0.1)

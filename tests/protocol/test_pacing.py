@@ -116,13 +116,14 @@ def test_a_cap_makes_exchanges_small_and_lets_the_bucket_time_them() -> None:
 # -- Following the rule -------------------------------------------------------------------------------
 
 
-def pacing(exchanges: Exchanges, **settings: object) -> Pacing:
+def pacing(exchanges: Exchanges, has_measured_link: bool = True, **settings: object) -> Pacing:
     chosen: dict[str, object] = {
         "every_steps": 8, "blocks": 0.25, "is_every_free": True, "are_blocks_free": True, "parameters": 10**5,
         "key": PEER, "address": "", "seeds": (), "fragments": 1, "samples_total": 10**9, **settings,
     }  # fmt: skip
     paced = Pacing(exchanges, NodeSettings(**chosen))  # type: ignore[arg-type]
     paced.windows.ours.bytes = 1e6
+    paced._sends_train &= not has_measured_link
     return paced
 
 
@@ -269,3 +270,44 @@ def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
     figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.015, share=0.05, window_bytes=32_768)
     pace = decide(figures)
     assert pace.by_bytes and pace.every_steps / pace.blocks <= PACE.slack / figures.share
+
+
+def test_budget_recovers_at_once_from_a_wait_before_the_first_step() -> None:
+    paced = pacing(Exchanges(), upload_bytes_per_s=12_500.0)
+    paced.on_steps(StepsDone(1, 1, 1.0, 30.0, 30.0), 30.0)
+    paced.on_steps(StepsDone(2, 2, 1.0, 0.04, 0.04), 30.04)
+    assert paced.budget == pytest.approx(0.04)
+
+
+def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -> None:
+    exchanges = Exchanges()
+    paced = pacing(exchanges, upload_bytes_per_s=12_500.0)
+    for second in range(0, 100, 2):
+        run(paced, 0.03, 1.5, second)
+        (pick,) = exchanges.begin(PEER, paced.share_with(PEER), 1.0, second)
+        paced.on_effects(exchanges.on_offer_ready(pick.exchange_id, bytes(8_000), 1, second), second)
+        exchanges.on_unreadable(pick.exchange_id, "DECODE_FAILED")
+    assert paced.share_with(PEER) > 0.01
+
+
+def test_first_offers_are_three_small_ones_at_once() -> None:
+    paced, shares = pacing(Exchanges(), has_measured_link=False, parameters=10**7), []
+    run(paced, 0.03, 0.1)
+    while paced.is_wanted:
+        shares.append(paced.share_with(PEER))
+        paced.on_tried([PickBlocks(len(shares), shares[-1], True)], 10)
+    assert len(shares) == paced.slots == 3 and max(shares) * 10**7 / 2 < 4_096
+
+
+@pytest.mark.parametrize("step_s", [0.2, 0.8, 2.0])
+def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s: float) -> None:
+    cap, sent = 100_000.0, []
+    paced = pacing(Exchanges(), upload_bytes_per_s=cap, is_streamed=True, parameters=10**8)
+    run(paced, step_s, 1)
+    size = int(paced.decision.blocks * paced._whole_bytes)
+    for step in range(round(100 / step_s)):
+        if paced.is_due(now := 100 + step * step_s):
+            paced.bucket.spend(size, now)
+            sent.append(now)
+    assert len(sent) * size > 0.7 * 100 * cap
+    assert max(sum(first <= each < first + 9.99 for each in sent) for first in sent) * size <= 1.04 * 10 * cap

@@ -52,6 +52,10 @@ EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a lar
 DOWNLOADING_MAX = 4  # members that end by downloading each other's models; more send less by averaging in pairs
 SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
 FAILED_PART = 0.25  # of a piece's failed blocks, so many count as done: the others are offered again
+# The side that answers pieces goes on to its next round after this share. Otherwise it would wait in vain where its
+# partner has counted one more piece, such as an exchange from the end of training.
+ANSWERED_SHARE = 0.9
+FINE_SHARE = 0.05  # of the model, at the start of a round of pieces: running statistics come first, and need more bits
 ROUNDING = 1e-9  # of a sum of shares
 SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many times as long as ours
 
@@ -95,6 +99,10 @@ class FinalAveraging:
     def partner(self) -> bytes | None:
         """The partner of the next exchange; None for a random one."""
         return self._plan.partner if self._plan else None
+
+    @property
+    def _overdue_s(self) -> float:
+        return OVERDUE_S + 3 * self._round_trip_s
 
     def next_deadline(self) -> float:
         return self._next_at
@@ -198,7 +206,7 @@ class FinalAveraging:
         if self._plan:
             if self._round < self._plan.round:
                 self._round, self._exchange_at = self._plan.round, self._exchange_at + apart_s
-            wait_s = 0.0 if self._plan.is_first else OVERDUE_S + 3 * round_trip_s
+            wait_s = 0.0 if self._plan.is_first else self._overdue_s
             return not self._plan.is_over and now >= self._exchange_at + wait_s
         if now < self._exchange_at:
             return False
@@ -209,7 +217,7 @@ class FinalAveraging:
         """None is while we wait for others to stop training, since their steps would undo it."""
         if self._plan is None:
             return self._completed_before is not None
-        is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= OVERDUE_S + 3 * self._round_trip_s
+        is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
         self._takes_turn = self._plan.is_first or self._takes_turn or is_overdue
         return self._takes_turn and not self._plan.is_over
 
@@ -220,6 +228,10 @@ class FinalAveraging:
         """
         left = 1.0 - self._shares[self.partner] if self.partner else 1.0
         return max(0.0, min(usual, left - under_way))
+
+    def is_piece_fine(self, under_way: float) -> bool:
+        """May the next piece hold running statistics? under_way: the shares of our open offers."""
+        return self.partner is None or self._shares[self.partner] + under_way < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
         """May this node leave? A linked newcomer has until PATIENCE_S to download the model."""
@@ -234,6 +246,8 @@ class FinalAveraging:
             return self.has_begun and self._is_released
         others = self._membership.alive()
         patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
+        if self.is_in_pieces and self._plan:  # a silent partner's turn must become ours before time is up
+            patience_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
         if self.is_in_pieces and self._completed_before is None and now - self.began_at > patience_s:
@@ -276,7 +290,7 @@ class FinalAveraging:
         """One pass over the model with each partner of the plan; where that is not exact, more with random ones."""
         while (plan := self._plan) and (partner := plan.partner):
             share, is_here = self._shares[partner], partner in partners
-            if is_here and share < 1.0 - ROUNDING:
+            if is_here and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
                 return False
             # A partner that is gone may have counted a few pieces more than we have.
             self._plan = plan if is_here or share > 0.5 else None

@@ -99,8 +99,9 @@ class CongestionConfig:
     # A streamed model sends all its messages at the end of a step, so its queue may be longer by a step, up to this.
     # Higher fills the connection during longer steps, and delays probes and other programs' traffic.
     burst_max_s: float = 0.5
+    small_exchange_bytes: int = 4_096  # the first ones, and the least part of a window; less is largely headers
     window_first_bytes: int = 32_768  # 0.25 s at 1 mbit/s; more meets a queue of our own making, less starts slowly
-    window_min_bytes: int = 8_192  # more overloads the slowest connections; less is mostly headers
+    window_min_bytes: int = 4_096  # more overloads the slowest connections; less is mostly headers
     clear_share: float = 0.1  # of the target, below which a queue counts as empty; higher grows sooner, and overshoots
     gain: float = 0.2  # the largest share by which a window changes in a round trip; more adapts sooner, and oscillates
     recent_trips: int = 2  # that must agree on a queue; more ignore a busy process better, and react later
@@ -113,6 +114,7 @@ class CongestionConfig:
     # Seconds of the cap that the token bucket holds, and that it may owe before peers are refused. Both together bound
     # the excess in any 10 s to 4 %. Smaller loses bandwidth whenever the process is not scheduled.
     bucket_s: float = 0.2
+    bucket_max_s: float = 2.0  # for a streamed model, which saves up during a step; this leaves 3/4 of the cap
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +133,6 @@ class CreditConfig:
 class BatchConfig:
     """The automatic batch size: batch_size.py."""
 
-    compact_below_bytes_per_s: float = 2e6  # of exchanges; compact offers then take up to 4 % of a core more
     change_min: float = 1.5  # the batch changes only by this factor or more; lower follows the noise of busy machines
     reassess_s: float = 3.0  # before each decision; shorter has members react to each other's changes
 

@@ -13,9 +13,11 @@ The windows only say how much fits; pacing.py decides what to send.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
+from gossip.protocol.exchanging.packet_train import Arrival, PacketTrain
 from gossip.protocol.exchanging.queueing_delay import PEERS_MAX, QueueingDelay
 from gossip.protocol.interface.bookkeeping import put_newest
 
@@ -32,6 +34,15 @@ class CongestionWindow:
         self._target_s, self._config = target_s, config
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
         self._recent: deque[float] = deque(maxlen=config.recent_trips)
+
+    def on_slow_link(self, window_bytes: float, offer_s: float, now: float) -> None:
+        """Ends the slow start at `window_bytes`: the link takes `offer_s` to send even a small offer.
+
+        Every base delay contains that time, so it counts towards the target, up to half of that.
+        """
+        self._target_s -= min(offer_s, self._target_s / 2)
+        self.bytes = max(self._config.window_min_bytes, window_bytes)
+        self.has_queued, self._busy_at = True, now
 
     def on_trip(self, queue_s: float, size: float, under_way: float, now: float, cut_to: float = 0.0) -> None:
         """Adjusts the window after an exchange of `size` bytes, offer and answer, that met a queue of `queue_s`.
@@ -70,6 +81,8 @@ class CongestionWindows:
     def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
         self._config = config
         self.queues = QueueingDelay(config)
+        self.train = PacketTrain()
+        self._path_s = math.inf  # the shortest round trip to any peer; 0 where it is mostly the time to send
         self.burst_s = 0.0  # queueing delay that does not count, because we send a step's messages all at its end
         self.ours = CongestionWindow(config.ours_target_s, config)
         self._theirs: dict[bytes, CongestionWindow] = {}
@@ -115,10 +128,23 @@ class CongestionWindows:
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
         window = self._theirs.get(peer) or CongestionWindow(config.theirs_target_s, config)
         put_newest(self._theirs, peer, window, PEERS_MAX)
-        theirs_s = max(0.0, self.queues.theirs_s(peer) - self.burst_s) if is_plausible else 2 * config.theirs_target_s
+        self._path_s = min(self._path_s, round_trip_s)
+        # Jitter grows with the length of a path, and looks like a queue. So the target is at least the one-way delay.
+        ignored_s = max(self.burst_s, self._path_s / 2 - config.ours_target_s)
+        theirs_s = max(0.0, self.queues.theirs_s(peer) - ignored_s) if is_plausible else 2 * config.theirs_target_s
         window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
         if is_plausible:
-            self.ours.on_trip(max(0.0, self.queues.ours_s(now) - self.burst_s), size, under_way[0], now, cut_to[0])
+            self.ours.on_trip(max(0.0, self.queues.ours_s(now) - ignored_s), size, under_way[0], now, cut_to[0])
+        if (offer_s := self.train.add(Arrival(peer, now - round_trip_s, lags[0]))) and is_plausible:
+            self._on_train(size, offer_s, now)
+
+    def _on_train(self, size: float, offer_s: float, now: float) -> None:
+        """Replaces a first window that is far too large. size: bytes of an exchange, whose offer took `offer_s`."""
+        bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
+        window_bytes = bytes_per_s * (self._path_s + self._config.ours_target_s)
+        if window_bytes < self._config.window_first_bytes / 2:
+            self.ours.on_slow_link(window_bytes, offer_s, now)
+            self._path_s = 0.0
 
     def forget(self, peer: bytes) -> None:
         """The link to `peer` is gone."""

@@ -26,6 +26,7 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
 
 OPEN_MAX = 4  # exchanges that a node may have open at once
+OPEN_MIN = 2  # that share a congestion window: one can be sent while the other waits for its answer
 LATE_MAX = 64  # late exchanges that are remembered
 SERVED_MAX = 512  # answered ids that are remembered, so that a duplicated offer does not move our model twice
 ANSWERING_MAX = 8  # offers that are answered at once; further ones are refused as BUSY
@@ -178,7 +179,8 @@ class Exchanges:
         # exchanges. Without this rule four nodes that offer everything every 4 steps diverge when an answer takes
         # 8 steps. With shorter round trips it changes nothing.
         skip_in_flight = self.round_trip_s > every_s or any(
-            not begun.given_up and now - begun.began_at > every_s for begun in self._begun.values()
+            not begun.given_up and (now - begun.began_at > every_s or not self.round_trip_s)
+            for begun in self._begun.values()
         )
         timeout_s = self._timeout_s(self._trips.get(peer, self._any_trip))
         self._begun[exchange_id] = _Begun(peer, fraction, now, now + timeout_s)

@@ -29,6 +29,7 @@ class Measurements:
     round_trip_s: float = 0.0  # of a typical peer, without queueing delay
     whole_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
+    burst_s: float = 0.0  # seconds of it that are sent at once, by a node that can send only between steps
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
     share: float = USUAL_SHARE  # of the model to offer per step, as the update rule asks
@@ -136,11 +137,12 @@ def _within_cap(
     """Where `pace` would exceed the upload cap: small exchanges, begun whenever the token bucket allows one."""
     cap, size = figures.cap_bytes_per_s, pace.blocks * figures.whole_bytes
     every_s = pace.every_steps * figures.step_s
-    if size <= 0 or size <= min(config.capped_exchange_s, every_s) * cap:
+    exchange_s = max(config.capped_exchange_s, figures.burst_s)
+    if size <= 0 or size <= min(exchange_s, every_s) * cap:
         return pace
-    blocks = min(pace.blocks, config.capped_exchange_s * cap / figures.whole_bytes)
+    blocks = min(pace.blocks, exchange_s * cap / figures.whole_bytes)
     if pinned is None and pinned_blocks is None and size > every_s * cap:
-        blocks = min(1.0, config.capped_exchange_s * cap / figures.whole_bytes)
+        blocks = min(1.0, exchange_s * cap / figures.whole_bytes)
     every_s = blocks * figures.whole_bytes / cap
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from gossip.protocol.exchanging.config import ExchangeConfig
 from gossip.protocol.exchanging.congestion import CongestionWindows
-from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
+from gossip.protocol.exchanging.exchange import OPEN_MAX, OPEN_MIN, Exchanges
 from gossip.protocol.exchanging.frequency import (
     Decision,
     Measurements,
@@ -20,6 +20,7 @@ from gossip.protocol.exchanging.frequency import (
     every_by_cpu,
 )
 from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
+from gossip.protocol.exchanging.packet_train import TRAIN_LENGTH
 from gossip.protocol.exchanging.queueing_delay import lag
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.token_bucket import TokenBucket
@@ -32,6 +33,11 @@ REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's c
 LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
 WEIGHT_MIN = 1e-6  # the weight of a peer whose connection is full of our exchanges
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
+# Steps that are so many times shorter than their average replace it. A loop's first step includes its start-up.
+STEP_TIME_DROP = 3.0
+# An offer counts as at most this multiple of its blocks' bytes. Projections and headers do not shrink with its share,
+# so without a limit each smaller offer would make the model seem larger, and the next offer smaller still.
+OVERHEAD_MAX = 4.0
 PACED = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
 
@@ -76,13 +82,12 @@ class Pacing:
         scale: RateScale | None = None,
     ) -> None:
         self._scale = scale if scale is not None and scale.is_applied else None
-        # An exchange of a streamed model has a high fixed cost, so few share the congestion window. There are two,
-        # since each waits for the end of a step on both sides.
-        self._is_streamed, self._slots = settings.is_streamed, 2 if settings.is_streamed else OPEN_MAX
+        self._is_streamed = settings.is_streamed
         thresholds = settings.thresholds
         self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
         if settings.is_streamed:
             self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
+        self._small_bytes = thresholds.congestion.small_exchange_bytes
         self._busy_queue_s = thresholds.congestion.ours_target_s
         self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
@@ -90,6 +95,7 @@ class Pacing:
         self.figures = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
         self._pinned_every = None if settings.is_every_free else settings.every_steps
         self._pinned_blocks = None if settings.are_blocks_free else settings.blocks
+        self._sends_train = settings.is_every_free and settings.are_blocks_free and settings.parameters > 0
         self._momentum_steps_max = momentum_steps_max(
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
@@ -98,7 +104,7 @@ class Pacing:
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
-            slots=self._slots,
+            slots=self._window_slots,
             with_momentum=settings.every_steps <= self._momentum_steps_max,
         )
         self._exchanges = exchanges
@@ -109,7 +115,7 @@ class Pacing:
         self._parameters = settings.parameters
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
-        self._knows_round_trip = False  # in the last decision
+        self._knew_link = False  # in the last decision
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
         self._at_once = 0  # exchanges begun since enough steps were done last
@@ -134,6 +140,16 @@ class Pacing:
         return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
 
     @property
+    def is_measuring_link(self) -> bool:
+        """Are offers still those of packet_train.py: small, to one peer, and without projections?"""
+        return self._sends_train and not self._knew_link
+
+    @property
+    def slots(self) -> int:
+        """How many exchanges may be open now."""
+        return TRAIN_LENGTH if self.is_measuring_link else self.decision.slots
+
+    @property
     def saves_bytes(self) -> bool:
         """Are our exchanges so few bytes a second that compact offers cost little CPU time?"""
         wanted = self.decision.blocks * self._whole_bytes / self.every_s if self.every_s else math.inf
@@ -151,8 +167,11 @@ class Pacing:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
-        is_first_trip = self._exchanges.round_trip_s > 0 and not self._knows_round_trip
+        is_first_trip = self._is_link_known and not self._knew_link
         is_news = is_first_trip or self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
+        if 0 < STEP_TIME_DROP * done.step_s < self.figures.step_s:
+            self.figures = replace(self.figures, step_s=done.step_s)
+            is_news = True
         if done.step_s <= 0 or (now < self._reassess_at and not is_news):
             return []
         self._reassess_at = now + self._config.reassess_s
@@ -181,6 +200,7 @@ class Pacing:
                 share = self._exchanges.share_of(header.number) if header.kind == PayloadKind.OFFER else None
                 if share is not None:
                     whole = len(effect.body) / share / self._momentum_cost
+                    whole = min(whole, OVERHEAD_MAX * self._least_bytes or math.inf)
                     # An offer may hold less than its share, so the estimate has a lower bound.
                     self._offer_bytes = self._average(self._offer_bytes, max(self._least_bytes, whole))
 
@@ -191,7 +211,7 @@ class Pacing:
         self._retry_at = math.inf
         if not self.decision.by_bytes and not self.bucket.has_cap:
             return True
-        if len(self._exchanges.open_partners()) >= self.decision.slots:
+        if len(self._exchanges.open_partners()) >= self.slots:
             return False
         if self.bucket.has_cap:
             promised = self._exchanges.share_preparing * self._offer_bytes * self._momentum_cost
@@ -212,9 +232,11 @@ class Pacing:
         blocks, window = self.decision.blocks, self.windows.with_peer(peer)
         if self._pinned_blocks is not None:
             return blocks
+        if self.is_measuring_link:
+            return min(blocks, self._small_bytes / self._whole_bytes)
         if self.decision.by_bytes:
             most = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
-            blocks = min(most, self.windows.ours.bytes / self._slots / self._whole_bytes)
+            blocks = min(most, self.windows.ours.bytes / self._window_slots / self._whole_bytes)
         elif not window.has_queued:
             return blocks
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
@@ -257,6 +279,17 @@ class Pacing:
     # -- Internals -----------------------------------------------------------------------------------
 
     @property
+    def _window_slots(self) -> int:
+        """How many exchanges share the congestion window. Few do where their headers or fixed CPU time weigh much."""
+        if self._is_streamed:
+            return OPEN_MIN
+        return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.ours.bytes / self._small_bytes)))
+
+    @property
+    def _is_link_known(self) -> bool:
+        return self._exchanges.round_trip_s > 0 and (self.windows.train.is_complete or not self._sends_train)
+
+    @property
     def _whole_bytes(self) -> float:
         """Bytes of an exchange of the whole model, with momentum if it is averaged now."""
         return self._momentum_cost * (self._offer_bytes + self._answer_bytes)
@@ -264,6 +297,8 @@ class Pacing:
     def _exchanges_in_a_period(self) -> float:
         """More than one where steps are long and bytes make exchanges small, as far as their CPU time allows."""
         pace, figures = self.decision, self.figures
+        if self.is_measuring_link:
+            return TRAIN_LENGTH
         if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
             return 1.0
         by_share = figures.share * pace.every_steps / pace.blocks
@@ -273,7 +308,7 @@ class Pacing:
     @property
     def _open_per_peer(self) -> int:
         """How many of the open exchanges are with one peer, if all peers are chosen alike."""
-        return math.ceil(self._slots / max(1, self.windows.peers))
+        return math.ceil(self._window_slots / max(1, self.windows.peers))
 
     @property
     def _momentum_cost(self) -> float:
@@ -286,7 +321,7 @@ class Pacing:
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
-        cut_to = (self._slots * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
+        cut_to = (self._window_slots * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
         self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, cut_to)
 
     def _is_first_cost_known(self) -> bool:
@@ -301,8 +336,10 @@ class Pacing:
             whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
         self._cpu_before = (done.exchange_cpu_s, ended)
-        self._knows_round_trip = self._exchanges.round_trip_s > 0
+        self._knew_link = self._is_link_known
         self.windows.burst_s = min(self._burst_max_s, done.step_s)
+        if self._is_streamed:
+            self.bucket.allow_bursts(done.step_s)
         queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
         step_cpu_s = done.step_cpu_s or done.step_s  # in a user's loop, a pause counts as one long step
         self.figures = Measurements(
@@ -312,9 +349,10 @@ class Pacing:
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
             whole_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
+            burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.has_queued or self._is_streamed,
-            slots_max=self._slots,
+            slots_max=self._window_slots,
             share=done.share,
             share_wanted=self._scale.share_per_step() if self._scale else 0.0,
             cpu_share=max(self._config.cpu_share, done.heterogeneity * self._config.cpu_share_max),

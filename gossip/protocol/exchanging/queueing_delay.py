@@ -39,7 +39,7 @@ def lag(sent_at: int, now: float) -> int:
     return (stamp(now) - sent_at) % STAMPS
 
 
-def _signed_s(ticks: int) -> float:
+def signed_s(ticks: int) -> float:
     """Returns a difference of stamps in seconds; one above half of the range is negative."""
     return ((ticks + STAMPS // 2) % STAMPS - STAMPS // 2) / STAMPS_PER_S
 
@@ -72,7 +72,7 @@ class _PeerDelays:
 
     def take(self, there: int, back: int, now: float) -> tuple[float, float]:
         """Returns the queueing delay in our connection and in the peer's, in seconds, from a round trip's delays."""
-        there_s, back_s = (_signed_s(raw - first) for raw, first in zip((there, back), self.first, strict=True))
+        there_s, back_s = (signed_s(raw - first) for raw, first in zip((there, back), self.first, strict=True))
         self.least_s = min(self.least_s, there_s + back_s)
         there_min_s, back_min_s = self.there.take(there_s, now), self.back.take(back_s, now)
         # What the two minima hide may stand in either connection: half of it is added to each.
@@ -92,7 +92,7 @@ class QueueingDelay:
 
         there, back: ticks, from `lag`. round_trip_s: how long we waited for the answer, by our own clock.
         """
-        if not -ROUNDING_S <= _signed_s(there + back) <= round_trip_s + ROUNDING_S:
+        if not -ROUNDING_S <= signed_s(there + back) <= round_trip_s + ROUNDING_S:
             self.forget(peer)
             return False
         delays = self._peers.get(peer) or _PeerDelays((there, back), self._config)

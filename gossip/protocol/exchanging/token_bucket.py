@@ -21,6 +21,8 @@ class TokenBucket:
         """bytes_per_s: math.inf for no cap."""
         self.bytes_per_s = bytes_per_s
         self._config = config
+        self.depth_s = config.bucket_s  # seconds of the cap that it holds, and that it may owe
+        self._refill_bytes_per_s = bytes_per_s
         self._balance = 0.0
         self._at: float | None = None  # the time of `_balance`
         self._ledger_bytes: int | None = None  # total of bytes sent, by the ledger's last count
@@ -30,24 +32,31 @@ class TokenBucket:
     def has_cap(self) -> bool:
         return self.bytes_per_s < math.inf
 
+    def allow_bursts(self, every_s: float) -> None:
+        """Saves up for a sender that sends only so often. It then fills more slowly, so that the cap still holds."""
+        config = self._config
+        self.depth_s = max(config.bucket_s, min(config.bucket_max_s, every_s))
+        share = (config.memory_s + 2 * config.bucket_s) / (config.memory_s + 2 * self.depth_s)
+        self._refill_bytes_per_s = share * self.bytes_per_s
+
     def balance(self, now: float) -> float:
         """Returns how many bytes may be sent now; negative for a debt."""
         if not self.has_cap:
             return math.inf
         if self._at is not None:
-            most = self._config.bucket_s * self.bytes_per_s
-            self._balance = min(most, self._balance + (now - self._at) * self.bytes_per_s)
+            most = self.depth_s * self._refill_bytes_per_s
+            self._balance = min(most, self._balance + (now - self._at) * self._refill_bytes_per_s)
         self._at = now
         return self._balance
 
     def free_at(self, now: float, promised: float = 0.0) -> float:
         """Returns when the bucket will hold `promised` bytes, if nothing else is sent."""
         balance = self.balance(now) - promised
-        return now if balance >= 0 else now - balance / self.bytes_per_s
+        return now if balance >= 0 else now - balance / self._refill_bytes_per_s
 
     def is_in_debt(self, now: float, *, is_deep: bool = True) -> bool:
-        """Is the balance negative? With `is_deep`: by more than `bucket_s` of the cap?"""
-        return self.has_cap and self.balance(now) < (-self._config.bucket_s * self.bytes_per_s if is_deep else 0.0)
+        """Is the balance negative? With `is_deep`: by more than `depth_s` of the cap?"""
+        return self.has_cap and self.balance(now) < (-self.depth_s * self._refill_bytes_per_s if is_deep else 0.0)
 
     def spend(self, body_bytes: int, now: float) -> None:
         """Deducts a payload that is being sent."""

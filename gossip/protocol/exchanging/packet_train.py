@@ -1,0 +1,49 @@
+"""Measures a slow link with a node's first offers, which form a packet train.
+
+The first congestion window suits 1 mbit/s. It would fill a much slower link for many seconds, just when models move
+most, and that queue would pass for each peer's base delay. So the first offers are small, and go to one peer at once.
+They then arrive as far apart as the link takes to send one.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import NamedTuple
+
+from gossip.protocol.exchanging.queueing_delay import signed_s
+
+TRAIN_LENGTH = 3  # offers: jitter or a busy process often widens one gap between them, and seldom both
+QUEUED_SHARE_MIN = 0.25  # of a gap; with less, it shows only when the later offer was sent
+
+
+class Arrival(NamedTuple):
+    """An offer that was answered."""
+
+    peer: bytes
+    sent_at: float
+    lag: int  # its raw one-way delay, in ticks of queueing_delay.py
+
+
+class PacketTrain:
+    """Takes a node's answered offers, of which only the first few count."""
+
+    def __init__(self) -> None:
+        self._arrivals: list[Arrival] = []
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self._arrivals) == TRAIN_LENGTH
+
+    def add(self, arrival: Arrival) -> float:
+        """Returns the seconds that the link took for each offer, if this one completes a train that queued; else 0."""
+        if self.is_complete:
+            return 0.0
+        self._arrivals.append(arrival)
+        return min(_gap_s(*both) for both in pairwise(self._arrivals)) if self.is_complete else 0.0
+
+
+def _gap_s(earlier: Arrival, later: Arrival) -> float:
+    """The time between two arrivals; 0 unless the later offer has waited behind the earlier one."""
+    queued_s = signed_s(later.lag - earlier.lag)
+    gap_s = queued_s + later.sent_at - earlier.sent_at
+    return gap_s if earlier.peer == later.peer and queued_s >= QUEUED_SHARE_MIN * gap_s > 0 else 0.0
