@@ -97,7 +97,7 @@ class FinalMean:
         sync.sync_now()
         with closing(transfer.new_bodies()) as bodies:
             with sync.whole.constant():
-                transfer.is_final = True
+                transfer.on_final_model()
                 yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()
                 made = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}

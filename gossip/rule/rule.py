@@ -147,6 +147,10 @@ class Rule:
         need = max(self.separation(state), _ramp(period, *RARE_PERIODS))
         return min(self.outer_momentum * need, periods / (periods + NESTEROV_OFFSET))
 
+    def affordable_share(self, state: State) -> float:
+        """The share of the densest exchanges that the budget pays for: below 1 on a slow link."""
+        return min(1.0, state.budget / (EXCHANGE_BITS * self.share_max))
+
     def step(self, state: State, x: Floats, steps: int) -> None:
         """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK]; a rule may change it."""
         state.measured.on_steps(x, steps)
@@ -199,7 +203,7 @@ class Rule:
             rank=int(min(rank, affordable)),
             rate=((1 - h) + h * rate) * shortening,
             renormalisation=h * self.renormalisation,
-            second_moments=self.second_moments * min(1.0, state.budget / (EXCHANGE_BITS * self.share_max)),
+            second_moments=self.second_moments * self.affordable_share(state),
             outer_momentum=momentum,
         )
 

@@ -22,6 +22,9 @@ from gossip.transfer.files import ModelForm, Read, Snapshot
 # A newcomer's rounding error at most, as a share of the rms of the weights. The loss grows with its square.
 NOISE_SHARE = 0.004
 FINE_BITS = 2  # more, for a mean, which no exchange refines, and for whole values, where they add little
+# On a slow link, the final mean's rounding error may be this share of the distance between members in their offers,
+# which is about twice that between their models. It adds a sixteenth to the variance of the models around their mean.
+DISTANCE_SHARE = 0.09
 
 
 def starting_weights(form: ModelForm, read: Read, folder: Path, layout: int) -> Snapshot:
@@ -54,15 +57,20 @@ class Differences:
     def __init__(self, start: Snapshot, read: Callable[[Blocks], Vector | None], is_coarse: bool) -> None:
         self.start, self.read, self.is_coarse = start, read, is_coarse
         self.digests = tuple(map(start.digest, start.form.fragments()))
+        self.final_distance = 0.0  # between members, relative to their weights, if the final mean is to save bytes
 
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
         """x: the finite values of the fragment, float32[n, BLOCK]."""
         blocks = blocks_in(self.start.form.blocks, request.index)
-        if request.start == self.digests[request.index]:
-            return self._encode(blocks, x, True, 0 if self.is_coarse and request.purpose == Purpose.JOIN else FINE_BITS)
-        if request.purpose == Purpose.FINAL:  # the same values as all others get
-            rounded, _ = self.decode(blocks, self._encode(blocks, x, True, FINE_BITS).body)
+        is_same_start = request.start == self.digests[request.index]
+        if request.purpose == Purpose.FINAL:
+            encoded = self._encode(blocks, x, True, FINE_BITS, DISTANCE_SHARE * self.final_distance)
+            if is_same_start:
+                return encoded
+            rounded, _ = self.decode(blocks, encoded.body)  # the same values as all others get
             return self._encode(blocks, rounded, False, BITS_MAX)
+        if is_same_start:
+            return self._encode(blocks, x, True, 0 if self.is_coarse and request.purpose == Purpose.JOIN else FINE_BITS)
         return self._encode(blocks, x, False, FINE_BITS)
 
     def decode(self, blocks: Blocks, body: bytes) -> tuple[Vector, Vector]:
@@ -70,11 +78,14 @@ class Differences:
         x, noise, is_from_start = decode_difference(body, blocks.size)
         return x + self.start.read(blocks) if is_from_start else x, noise
 
-    def _encode(self, blocks: Blocks, x: Vector, is_from_start: bool, more_bits: int) -> Encoded:
+    def _encode(self, blocks: Blocks, x: Vector, is_from_start: bool, more_bits: int, noise: float = 0.0) -> Encoded:
+        """noise: a rounding error that is allowed in any case, as a share of the rms of the weights."""
         # Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, EXACT, False)
         values = x - self.start.read(blocks) if is_from_start else x
         size = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
         bits = bits_for(values, NOISE_SHARE * size) + more_bits
+        if noise:
+            bits = min(bits, max(1 + more_bits, bits_for(values, noise * size)))
         return encode_difference(values, min(BITS_MAX, bits), is_from_start)

@@ -67,6 +67,13 @@ class ModelTransfer:
         digests = self.digests or [b""] * self.replica.fragments
         return [FragmentRequest(index, digest, purpose) for index, digest in enumerate(digests)]
 
+    def on_final_model(self) -> None:
+        """The model no longer changes. Its rounding is fixed now, since all members must get the same values."""
+        state = self.replica.policy.rule_state
+        if self.differences and self.replica.rule.affordable_share(state) < 1:
+            self.differences.final_distance = state.distance
+        self.is_final = True
+
     def new_bodies(self) -> Bodies:
         """Room for a download. The caller closes it."""
         folder: Path | None = self.differences.start.path.parent if self.differences else None

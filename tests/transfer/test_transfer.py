@@ -238,3 +238,17 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
         donor.exchange_with(newcomer)
     assert donor.replica.counts.failed_share < 0.8
     assert np.linalg.norm(donor.x - newcomer.x) < 0.01 * np.linalg.norm(donor.x)
+
+
+def test_final_model_on_a_slow_link_is_rounded_by_the_distance_between_members(tmp_path: Path) -> None:
+    side, bodies = Side(device_store, True, tmp_path, 1.0), []
+    state, request = side.member.replica.policy.rule_state, side.transfer.requests(Purpose.FINAL)[0]
+    state.distance = 0.3
+    for state.budget in (np.inf, 0.025):
+        side.transfer.on_final_model()
+        bodies.append(side.transfer.encode(request).body)
+    fast, slow = bodies
+    values = side.transfer.decode(0, slow).values.ravel()
+    assert len(slow) < 0.65 * len(fast) and np.std(values - side.x[: values.size]) < 0.03 * np.std(side.x)
+    state.distance = 0.01
+    assert side.transfer.encode(request).body == slow, "every member gets the same values"
