@@ -29,11 +29,14 @@ from script import Argument, ArgumentParser, Option, line_of, main_of, pool, pro
 sys.path.append(str(Path(__file__).parent / "bench"))
 
 
-def measure(benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False, processes: int = 0) -> None:
+def measure(
+    benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False, processes: int = 0, keep_rates: bool = False
+) -> None:
     """Replace the rows of these cases, and delete those of cases that the table no longer has."""
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
     live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
-    rows_of = benchmark.confirm if confirm else benchmark.measure
+    anew = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
+    rows_of = benchmark.confirm if confirm else anew
     for group, size in (([case for case in cases if case not in live], processes), (live, 1)):
         workers = pool(size)
         try:
@@ -67,6 +70,7 @@ def main() -> None:
         names=Argument([], ", ".join(BENCHMARKS), nargs="*", metavar="NAME"),
         again=Option(False, "also measure what is up to date"),
         confirm=Option(False, "cells that differ, and live ones, are measured again"),
+        keep_rates=Option(False, "do not tune learning rates again, which halves the time"),
         stale=Option(False, "the exit status is 1 if there are any"),
         repeat=Option(None, "the exit status is 1 if one differs", type=int, metavar="ROWS"),
         only=Option([], "cells with this argument", action="append", nargs=None, metavar="ARGUMENT=VALUE"),
@@ -97,7 +101,7 @@ def main() -> None:
         sys.exit(0 if repeat(chosen, options.repeat, options.only) else 1)
     for benchmark in chosen if options.names or options.confirm else ():
         cases = selected(benchmark.cases() if options.again else benchmark.stale_cases())
-        measure(benchmark, cases, options.confirm, options.processes)
+        measure(benchmark, cases, options.confirm, options.processes, options.keep_rates)
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:
         path.write_text(documents.generated(path), encoding="utf-8", newline="\n")

@@ -1,6 +1,6 @@
 """Members fine-tune a language model on different texts, over slow connections: what does it cost, and gain?
 
-    python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m]
+    python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m] [--bits 0.025]
 
 Each member is a process with one thread in a network namespace, so this needs root. It runs the plain loop before it
 joins and after it has left, at a learning rate of 0. With --lead, the first member makes so many steps before the
@@ -60,7 +60,9 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
         wait_for_all("founded")
     began, run = time.monotonic(), folder / f"run{number}"
     given = learner.model, learner.optimizer, ticket.read_text() if number else ""
-    with gossip.torch.join(*given, steps=task.steps * task.members, listen=f"tcp://{ip}:7700", folder=run) as swarm:
+    cap = task.bits / 8 * sum(each.numel() for each in learner.trained) / plain_s
+    options = {"listen": f"tcp://{ip}:7700", "folder": run, "upload": f"{cap:.0f} B/s" if cap else ""}
+    with gossip.torch.join(*given, steps=task.steps * task.members, **options) as swarm:
         found |= {"join_s": time.monotonic() - began, "join_mb": psutil.net_io_counters().bytes_recv / 1e6}
         if not number:
             for _ in range(task.lead):
@@ -117,7 +119,10 @@ def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, flo
         members = swarm_of(task, "10mbit")
         for each in members:
             each |= {"memory": each["gb"] / each["plain_gb"], "cpu": each["cpu_s"] / each["plain_cpu_s"]}
-        return {name: max(each[name] for each in members) for name in ("loss", "mb", "memory", "cpu", "end_s")}
+        return {
+            name: max(each[name] for each in members)
+            for name in ("loss", "mb", "mb_before_end", "memory", "cpu", "end_s")
+        }
     if method == "untrained":
         return {"loss": Learner(task, [0]).loss()}
     if method in ("alone", "pooled"):
@@ -136,6 +141,7 @@ def main() -> None:
         rate=Option(None, "[5e-5, or 1e-3 with --lora]", type=float),
         seed=1,
         lead=0,
+        bits=Option(0.0, "cap the upload at so many for each parameter and plain step"),
         line="10mbit",
     ).parse_args()
     if Path(given.model).is_dir():  # members have another working directory

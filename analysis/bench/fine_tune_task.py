@@ -32,6 +32,7 @@ class Task(NamedTuple):
     rate: float = 5e-5
     seed: int = 1
     lead: int = 0
+    bits: float = 0.0  # for each trained parameter and step, to which a member caps its upload; 0 for no cap
 
 
 def texts() -> list[str]:

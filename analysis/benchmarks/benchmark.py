@@ -114,6 +114,14 @@ class Benchmark:
             best = better
         return [*tried.values(), *(self.run(case, seed, tried[best].tuned) for seed in self.seeds)]
 
+    def measure_at_kept_rate(self, case: Case) -> list[Row]:
+        """Like `measure`, but a case that has been tuned keeps its rate, and the rows that chose it."""
+        kept = [row for row in rows.read(self.name) if row.case == case]
+        if not (reported := self.runs_of(case, kept)):
+            return self.measure(case)
+        tuning = [row for row in kept if row not in reported]
+        return [*tuning, *(self.run(case, seed, reported[0].tuned) for seed in self.seeds)]
+
     def confirm(self, case: Case) -> list[Row]:
         """Like `measure`, but a simulated case keeps its rows if its first seed gives exactly the same figures."""
         kept = [row for row in rows.read(self.name) if row.case == case]

@@ -197,6 +197,22 @@ BANDWIDTH_LONG = Benchmark(
         "seconds": Column({}, "seconds", ".0f", False),
     },
 )
+BANDWIDTH_LIVE = Benchmark(
+    name="bandwidth-live",
+    module="bandwidth_live",
+    code=[*BANDWIDTH.code, *scripts("bench/non_iid_torch")],
+    kind="live",
+    seeds=(41,),
+    heading="live, 0.025 bits",
+    lines={
+        label: {"method": "gossip", "bits": 0.025, "split": split, "steps": steps, "rate": rate}
+        for label, split, steps, rate in (
+            ("one text each, 1,200 steps", "non-iid", 1200, 3e-3),
+            ("mixed texts, 3,600 steps", "iid", 3600, 1.5e-3),
+        )
+    },
+    columns=BANDWIDTH_LONG.columns,
+)
 SPEEDUP = Benchmark(
     name="speed-up",
     module="time_to_accuracy",
@@ -359,6 +375,23 @@ LARGE = Benchmark(
         "peak memory": Column({"method": "gossip"}, "memory", ".2f"),
         "CPU time": Column({"method": "gossip"}, "cpu", ".2f"),
     },
+)
+LARGE_ON_A_BUDGET = Benchmark(
+    name="large-models-capped",
+    module="fine_tune",
+    code=LARGE.code,
+    live_method="gossip",
+    seeds=(41,),
+    heading="200 steps",
+    lines={
+        label: {"steps": 200, "rate": 1e-4} | case
+        for label, case in {
+            "the first member alone": {"method": "alone"},
+            "gossip, 0.025 bits": {"method": "gossip", "bits": 0.025},
+            "local SGD, 4 bits": {"method": "local", "megabytes": 85},
+        }.items()
+    },
+    columns=LARGE.columns,
 )
 PRETRAINED = Benchmark(
     name="photos",

@@ -104,6 +104,13 @@ def test_only_an_exact_simulation_confirms_rows(
     assert ("one seed reproduced" in documents.table(toy)) is bool(confirmed)
 
 
+def test_keep_rates_measures_only_the_reported_seeds(toy: Benchmark) -> None:
+    before, runs = rows.read("toy"), []
+    sys.modules["toy"].figures = lambda seed, rate, best: runs.append((seed, rate)) or {"accuracy": 0.0}
+    run.measure(toy, [{"best": 8, "rate": 1}], keep_rates=True)
+    assert runs == [(41, 8), (42, 8), (43, 8)] and len(rows.read("toy")) == len(before)
+
+
 def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:
     whole = rows.read("toy")
     rows.write("toy", [row for row in whole if (row.seed, row.case["best"]) != (42, 8)])
