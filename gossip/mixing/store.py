@@ -39,7 +39,7 @@ class ParameterStore(ABC):
     layout: Layout  # of `rule_values`
     shares_momentum: bool  # exchanges may average the optimizer's momentum
     has_second_moments: bool  # or else Adam's second moments, once there are some
-    gradient_squares: Vector  # float32[blocks], the sum of those in each block at its last survey; 0 without any
+    gradient_squares: Vector  # float32[blocks], their sum, or that of the squared momentum, at the last survey
 
     @abstractmethod
     def coder(self, codec: Codec, seed: int) -> Coder:

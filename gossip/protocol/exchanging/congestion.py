@@ -35,12 +35,8 @@ class CongestionWindow:
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
         self._recent: deque[float] = deque(maxlen=config.recent_trips)
 
-    def on_slow_link(self, window_bytes: float, offer_s: float, now: float) -> None:
-        """Ends the slow start at `window_bytes`: the link takes `offer_s` to send even a small offer.
-
-        Every base delay contains that time, so it counts towards the target, up to half of that.
-        """
-        self._target_s -= min(offer_s, self._target_s / 2)
+    def on_slow_link(self, window_bytes: float, now: float) -> None:
+        """Ends the slow start at the size that suits the link's measured speed."""
         self.bytes = max(self._config.window_min_bytes, window_bytes)
         self.has_queued, self._busy_at = True, now
 
@@ -143,7 +139,7 @@ class CongestionWindows:
         bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
         window_bytes = bytes_per_s * (self._path_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:
-            self.ours.on_slow_link(window_bytes, offer_s, now)
+            self.ours.on_slow_link(window_bytes, now)
             self._path_s = 0.0
 
     def forget(self, peer: bytes) -> None:
