@@ -222,13 +222,13 @@ SPEEDUP = Benchmark(
     lines={
         f"{label}, {n},000": {"method": method, "nodes": nodes, "preset": preset, "samples": 1000 * n, "rate": rate}
         for label, method, nodes, preset, n, rate in (
-            *(("one node", "gossip", 1, "lan", n, 0.01) for n in (30, 60, 120, 240)),
-            ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.01),
-            ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.01),
-            ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.01),
-            ("4-bit local SGD, H = 10, 8 on `home`", "local-sgd4-H10", 8, "home", 240, 0.02),
-            ("4-bit local SGD, H = 32, 8 on `home`", "local-sgd4-H32", 8, "home", 240, 0.02),
-            ("all-reduce, 8 with free communication", "allreduce-free", 8, "lan", 240, 0.04),
+            *(("one node", "gossip", 1, "lan", n, 0.02) for n in (30, 60, 120, 240)),
+            ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.02),
+            ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.02),
+            ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.02),
+            ("4-bit local SGD, H = 10, 8 on `home`", "local-sgd4-H10", 8, "home", 240, 0.04),
+            ("4-bit local SGD, H = 32, 8 on `home`", "local-sgd4-H32", 8, "home", 240, 0.04),
+            ("all-reduce, 8 with free communication", "allreduce-free", 8, "lan", 240, 0.08),
         )
     },
     columns={
