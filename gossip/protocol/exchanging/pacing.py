@@ -209,6 +209,9 @@ class Pacing:
     def is_due(self, now: float) -> bool:
         """Should an exchange that `is_wanted` begin now? Where bytes set the pace, it waits for them and for a slot."""
         self._retry_at = math.inf
+        is_train_arriving = self.is_measuring_link and self._exchanges.round_trip_s > 0
+        if is_train_arriving and (self._exchanges.open_partners() or self._is_link_known):
+            return False  # another small offer would hold a slot for a whole round trip
         if not self.decision.by_bytes and not self.bucket.has_cap:
             return True
         if len(self._exchanges.open_partners()) >= self.slots:
