@@ -15,7 +15,7 @@ from gossip.protocol.exchanging.frequency import (
 )
 from gossip.protocol.exchanging.momentum import ALWAYS
 from gossip.protocol.exchanging.pacing import Pacing, first_period
-from gossip.protocol.interface.events import Emit, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
+from gossip.protocol.interface.events import Emit, Mixed, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
 from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.protocol.node import NodeSettings
 
@@ -311,3 +311,16 @@ def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s:
             sent.append(now)
     assert len(sent) * size > 0.7 * 100 * cap
     assert max(sum(first <= each < first + 9.99 for each in sent) for first in sent) * size <= 1.04 * 10 * cap
+
+
+def test_lost_message_of_the_packet_train_holds_up_offers_for_only_a_few_round_trips() -> None:
+    exchanges = Exchanges()
+    paced = pacing(exchanges, has_measured_link=False)
+    for number in (1, 2, 3):
+        exchanges.begin(PEER, 0.01, 1.0, 0.0)
+        exchanges.on_offer_ready(number, b"offer", 1, 0.0)
+    exchanges.on_mixed(Mixed(1, blocks=4, failed=0), 0.05)
+    run(paced, 0.01, 0.1)
+    assert not paced.is_due(0.1)
+    run(paced, 0.01, 0.2, 0.1)
+    assert paced.is_due(0.3) and not paced.is_measuring_link

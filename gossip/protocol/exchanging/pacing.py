@@ -167,6 +167,8 @@ class Pacing:
         """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted, self._at_once = True, 0
+        if self.is_measuring_link and self._is_train_overdue(now):
+            self._sends_train = False
         is_first_trip = self._is_link_known and not self._knew_link
         is_news = is_first_trip or self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
         if 0 < STEP_TIME_DROP * done.step_s < self.figures.step_s:
@@ -296,6 +298,10 @@ class Pacing:
     def _whole_bytes(self) -> float:
         """Bytes of an exchange of the whole model, with momentum if it is averaged now."""
         return self._momentum_cost * (self._offer_bytes + self._answer_bytes)
+
+    def _is_train_overdue(self, now: float) -> bool:
+        """Was one of its messages lost? Each answer follows the one before within a round trip."""
+        return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
     def _exchanges_in_a_period(self) -> float:
         """More than one where steps are long and bytes make exchanges small, as far as their CPU time allows."""
