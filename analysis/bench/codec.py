@@ -102,33 +102,39 @@ def speeds(parameters: int) -> Row:
     return {name: np.median(values) for name, values in found.items()}
 
 
-def seconds_by_side(i: Replica, j: Replica, fraction: float) -> tuple[float, float]:
-    """CPU time of the offerer and of the responder in one exchange."""
+def exchange_costs(i: Replica, j: Replica, fraction: float, compact: bool) -> tuple[float, float, float]:
+    """CPU time of the offerer and of the responder in one exchange, and both messages' bits for each value."""
     began = thread_time()
-    offer = i.encode_offer(i.offer(1, fraction, with_projections=False)).body
+    offer = i.encode_offer(i.offer(1, fraction, with_projections=False, is_compact=compact)).body
     offered = thread_time()
     answer = j.encode_answer(j.respond(j.decode_offer(offer))[0]).body
     answering_s = thread_time() - offered
-    i.apply(1, i.decode_answer(1, answer))
-    return thread_time() - began - answering_s, answering_s
+    done = i.apply(1, i.decode_answer(1, answer))
+    return thread_time() - began - answering_s, answering_s, 8 * (len(offer) + len(answer)) / (done.blocks * BLOCK)
 
 
-def whole_exchange(fraction: float) -> Row:
+def whole_exchange(fraction: float, compact: bool = False) -> Row:
     """CPU ms of each side, from the arrays to the bytes and back, Python included."""
     (i, j), costs = random_replicas(EXCHANGE_PARAMETERS), []
     drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.store.x.size), np.float32)
     for number in range(350):
         i.store.x[:] += drift[number % 2]
         j.store.x[:] -= drift[number % 2]
-        costs.append(seconds_by_side(i, j, fraction))
-    asking, answering = 1e3 * np.median(costs[50:], 0)  # ranges settle at first
-    return {"asking_ms": asking, "answering_ms": answering, "failed_share": i.counts.failed_share}
+        costs.append(exchange_costs(i, j, fraction, compact))
+    asking_s, answering_s, bits = np.median(costs[50:], 0)  # ranges settle at first
+    return {
+        "asking_ms": 1e3 * asking_s,
+        "answering_ms": 1e3 * answering_s,
+        "bits": bits,
+        "failed_share": i.counts.failed_share,
+    }
 
 
 def main() -> None:
     given = ArgumentParser(__doc__, json=False).parse_args()
     rows, exchanges = list(grid(speeds, parameters=SIZES)), list(grid(whole_exchange, fraction=FRACTIONS))
-    show({"kernels": rows, "exchanges": exchanges}, given.json, rows + exchanges)
+    compact = list(grid(whole_exchange, fraction=FRACTIONS, compact=[True]))
+    show({"kernels": rows, "exchanges": exchanges, "compact": compact}, given.json, rows + exchanges + compact)
 
 
 if __name__ == "__main__":
