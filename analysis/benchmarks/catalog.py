@@ -222,7 +222,7 @@ SPEEDUP = Benchmark(
     lines={
         f"{label}, {n},000": {"method": method, "nodes": nodes, "preset": preset, "samples": 1000 * n, "rate": rate}
         for label, method, nodes, preset, n, rate in (
-            *(("one node", "gossip", 1, "lan", n, 0.02) for n in (30, 60, 120, 240)),
+            *(("one node", "gossip", 1, "lan", n, 0.02) for n in (30, 60, 120, 240, 480)),
             ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.02),
             ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.02),
             ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.02),
