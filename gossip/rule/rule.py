@@ -98,7 +98,7 @@ class Rule:
     persistence_full: float = 0.3
 
     # The share of the model to offer per step. Bytes are in proportion to it.
-    share_per_spread: float = 0.3
+    share_per_spread: float = 0.25
     share_max: float = 0.05
 
     # Directions for each tensor (0: none). Each costs half a byte for a column, and seven bytes for a row.
