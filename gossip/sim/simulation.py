@@ -80,6 +80,7 @@ class Plan:
     time_s: float = math.inf  # limit, in virtual time
     workload: str = "real"  # one of WORKLOADS
     together: bool = False  # all nodes begin at once and know each other; else they join within a second
+    last_joins_at_s: float | None = None  # the last node is a latecomer, whether or not the others begin together
     bad: BadMembers | None = None
     tuning: Tuning = SHIPPED
     evaluates_nodes: bool = True  # False saves time where only the mean model counts: nodes test on a few samples
@@ -185,8 +186,10 @@ class Simulation:
         began, plan, world = time.perf_counter(), self.plan, self.swarm.world
         self.console.view.begin()
         self._add(())
-        for _ in range(plan.nodes - 1):
-            if plan.together:
+        for number in range(1, plan.nodes):
+            if plan.last_joins_at_s is not None and number == plan.nodes - 1:
+                world.after(plan.last_joins_at_s, self._join)
+            elif plan.together:
                 self._add(())
             else:
                 world.after(self._rng.uniform(0, ARRIVE_WITHIN_S), self._join)

@@ -1,0 +1,181 @@
+"""What does one member's mistake do to the others, and what does the defence cost where nobody makes one?
+
+    python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
+        [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
+        [--streamed] [--undefended] [--json]
+
+Simulates PyTorch loops that share no samples: an MLP on MNIST, or a convnet with batch normalisation on CIFAR-10. The
+last member has the fault, the unusual data and the unusual condition. `accuracy` is that of the worst other member.
+
+    fault       absent: it does not take part; rate: 100 times the learning rate; raw: inputs from 0 to 255;
+                fixed: as rate, in the first third only; reset: loads random weights at 90 % of the run
+    split       skewed: each member has most samples of some classes; disjoint: all of them;
+                lone: the last member alone has two classes, and no others
+    condition   late: it joins after a third of the run; fast, slow: ten times; link: 0.025 bits per parameter and step
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+from unittest import mock
+
+import _paths  # noqa: F401
+import numpy as np
+import torch
+from grid import grid
+from script import ArgumentParser, Option, main_of, report
+from simulated import simulation_of
+from torch import nn
+from workloads import dataset_of
+
+from gossip.loop import limits
+from gossip.loop.member import loop_experiment
+from gossip.mixing.config import PolicyConfig, TrustConfig
+from gossip.observe import read_events
+from gossip.rule import Rule
+from gossip.sim.conditions import Conditions
+from gossip.sim.tuning import Tuning
+from gossip.sim.user_loops import Score, UserLoop, UserLoops
+from gossip.torch.parameters import user_model
+from gossip.torch.swarm import hook_steps
+
+FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
+SPLITS = ("skewed", "iid", "disjoint", "lone")
+CONDITIONS = ("equal", "late", "fast", "slow", "link")
+RATES = {"sgd": 0.03, "adamw": 0.001}
+BATCH, STEP_S, SPEED_RATIO = 32, 0.02, 10
+LINK_BITS, CONTROL_BYTES_PER_S = 0.025, 3000
+
+
+class Run(NamedTuple):
+    """One simulation. steps: of each member, on average."""
+
+    fault: str = "none"
+    optimizer: str = "adamw"
+    data: str = "mnist"
+    split: str = "skewed"
+    condition: str = "equal"
+    members: int = 3
+    steps: int = 300
+    seed: int = 1
+    streamed: bool = False
+    undefended: bool = False
+
+
+def new_model(data: str) -> nn.Module:
+    if data == "mnist":
+        return nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
+    return nn.Sequential(
+        nn.Conv2d(3, 8, 4, 4), nn.BatchNorm2d(8), nn.ReLU(),
+        nn.Conv2d(8, 16, 3, 2, 1), nn.BatchNorm2d(16), nn.ReLU(),
+        nn.Flatten(), nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 10),
+    )  # fmt: skip
+
+
+def owners_of(run: Run) -> np.ndarray:
+    """The member that holds each training sample."""
+    labels, rng = dataset_of(run.data).train_labels, np.random.default_rng(run.seed)
+    if run.split == "lone":
+        return np.where(labels >= 8, run.members - 1, rng.integers(run.members - 1, size=labels.size))
+    is_by_class = rng.random(labels.size) < {"iid": 0.0, "skewed": 0.4, "disjoint": 1.0}[run.split]
+    return np.where(is_by_class, labels % run.members, rng.integers(run.members, size=labels.size))
+
+
+class Member:
+    """One training loop."""
+
+    def __init__(self, run: Run, number: int) -> None:
+        torch.manual_seed(run.seed)
+        is_last = number == run.members - 1
+        self._run, self._data, self._model = run, dataset_of(run.data), new_model(run.data)
+        self._fault = run.fault if is_last else "none"
+        self._calls, self._calls_per_step = 0, SPEED_RATIO if run.condition == ("slow" if is_last else "fast") else 1
+        self._shard, self._rng = np.flatnonzero(owners_of(run) == number), np.random.default_rng([run.seed, number])
+        kind = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
+        self._optimizer = kind(self._model.parameters(), RATES[run.optimizer])
+
+    def loop(self) -> UserLoop:
+        hook = partial(hook_steps, self._model, self._optimizer, announces=False)
+        return UserLoop(user_model(self._model, self._optimizer, rule=Rule()), hook, self._step, self._evaluate)
+
+    def _step(self, progress: float) -> None:
+        self._calls += 1
+        if self._calls % self._calls_per_step:
+            return
+        if self._fault == "reset" and progress >= 0.9:
+            self._model.load_state_dict(new_model(self._run.data).state_dict())
+            self._fault = "none"
+        has_wrong_rate = self._fault == "rate" or (self._fault == "fixed" and progress < 1 / 3)
+        self._optimizer.param_groups[0]["lr"] = RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
+        batch = self._rng.choice(self._shard, BATCH)
+        logits = self._logits(self._data.train_images[batch], 1 if self._fault == "raw" else 255)
+        self._optimizer.zero_grad()
+        nn.functional.cross_entropy(logits, torch.tensor(self._data.train_labels[batch].astype(np.int64))).backward()
+        self._optimizer.step()
+
+    def _logits(self, images: np.ndarray, divisor: float = 255) -> torch.Tensor:
+        return self._model(torch.tensor(images).permute(0, 3, 1, 2) / divisor)
+
+    def _evaluate(self) -> Score:
+        self._model.eval()
+        with torch.no_grad():
+            predicted = [self._logits(part).argmax(1) for part in np.array_split(self._data.test_images, 20)]
+        return Score(accuracy=float(np.mean(torch.cat(predicted).numpy() == self._data.test_labels)))
+
+
+def figures(**fields: Any) -> dict[str, float]:
+    """One run of the benchmark, with accuracies in per cent. fields: of `Run`."""
+    torch.set_num_threads(1)
+    run = Run(**fields)
+    nodes = run.members - 1 if run.fault == "absent" else run.members
+    policy = PolicyConfig(trust=TrustConfig(enabled=not run.undefended))
+    with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
+        loops = UserLoops(lambda number: Member(run, number).loop(), policy)
+        slow_link = Conditions(upload_bytes_per_s=LINK_BITS / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S)
+        with simulation_of(
+            loop_experiment(loops.model, run.steps * nodes, "faults"),
+            loops,
+            nodes=nodes,
+            seed=run.seed,
+            conditions=slow_link if run.condition == "link" else Conditions(),
+            step_s=STEP_S,
+            together=True,
+            last_joins_at_s=run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None,
+            tuning=Tuning(policy=policy),
+        ) as simulation:
+            result = simulation.run()
+            events = list(read_events(simulation.run_folder.events))
+    accuracies = [100 * (node.get("accuracy") or 0.0) for node in result["nodes"]]
+    warned = {each["node"] for each in events if each["event"] == "finding" and each["kind"] != "link too slow"}
+    return {
+        "accuracy": min(accuracies[: run.members - 1]),
+        "last_accuracy": accuracies[-1],
+        "warned": len(warned),
+        "seconds": result["virtual_s"],
+    }
+
+
+def main() -> None:
+    parser = ArgumentParser(
+        __doc__,
+        fault=Option(list(FAULTS), choices=FAULTS),
+        optimizer=Option(list(RATES), choices=list(RATES)),
+        data=Option(["mnist"], choices=["mnist", "cifar10-jpg"]),
+        split=Option(["skewed"], choices=SPLITS),
+        condition=Option(["equal"], choices=CONDITIONS),
+        members=[3],
+        steps=Option([300], "of each member"),
+        seed=[1],
+        streamed=Option(False, "with the parameter store of large models"),
+        undefended=Option(False, "members follow every update"),
+        json=False,
+    )
+    options = vars(parser.parse_args())
+    run = partial(figures, streamed=options.pop("streamed"), undefended=options.pop("undefended"))
+    as_json = options.pop("json")
+    report(grid(run, **options), as_json)
+
+
+if __name__ == "__main__":
+    main_of(main)
