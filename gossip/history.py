@@ -36,7 +36,7 @@ SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", 
 MOMENTS = (
     "started", "training", "paused", "resumed", "settling", "killed", "finished", "failed", "finding", "command",
     "far_behind", "restored", "member_dead", "partition_suspected", "checkpoint_failed", "backup_failed", "disk_limit",
-    "cut_off", "reconnected",
+    "cut_off", "reconnected", "accepted_again", "replacing_model",
 )  # fmt: skip
 KEPT_LONGEST = ("finding", "command")
 MOMENTS_MAX, POINTS_MAX = 400, 1_000  # kept per run, and per curve
@@ -438,3 +438,15 @@ def parse_event(line: str) -> Event | None:
     except (ValueError, RecursionError):
         return None
     return event if isinstance(event, dict) and "event" in event and "node" in event else None
+
+
+def finding_line(event: Event) -> str:
+    """A `finding` event in words."""
+    return f"{event['saw']}: {event['means']}. Try: {event['try']}"
+
+
+def accepted_again_line(event: Event) -> str:
+    """An `accepted_again` event in words."""
+    if "peer" in event:
+        return f"the model of member {event['peer']} is near the others' again, and its updates are accepted"
+    return "the other members accept this one's updates again"

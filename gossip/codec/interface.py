@@ -68,6 +68,7 @@ class Applied(NamedTuple):
     gap_squares: float  # |peer - x|^2 over the mixed blocks
     squares: float  # |x|^2 likewise
     moved_squares: float  # |update|^2
+    failure_levels: float = 0.0  # in a failed block the peer is at least about so many levels away; 0 if unknown
 
 
 class Coder(ABC):

@@ -26,6 +26,7 @@ from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
 # Of the ranges in a compact offer that sends 3 bits, which can be read only within about 0.7 of its range.
 WIDER = np.float32(2**0.5)
+FAILED_DISTANCE = 0.25  # of the range: the root mean square of a block's differences at which the largest exceeds it
 
 
 @dataclass(frozen=True)
@@ -102,7 +103,9 @@ class LatticeCoder(Coder):
             offer.blocks, offer.range_codes, checks, symbols, unmoved, levels, codes, failed, offer.is_compact,
         )  # fmt: skip
         by = displacement(offer.range_codes, offer.bits, 1)
-        return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)
+        return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)._replace(
+            failure_levels=FAILED_DISTANCE * 2**offer.bits
+        )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
         self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
@@ -117,7 +120,9 @@ class LatticeCoder(Coder):
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
         )  # fmt: skip
         by = displacement(offered.range_codes, offered.bits, -1)
-        return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)
+        return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)._replace(
+            failure_levels=FAILED_DISTANCE * 2**offered.bits
+        )
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
         before, _ = applied.notes

@@ -80,7 +80,7 @@ def _past_node(node: NodeHistory, heard_s: float) -> Report:
         "key": node.key, "name": node.name, "address": node.address, "state": node.state, "phase": "", "incarnation": 0,
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
-        "cut_off_from": 0,
+        "cut_off_from": 0, "ignores": [], "is_ignored": False,
     }  # fmt: skip
     known = {name: node.figures[name] for name in unknown if name in node.figures and name != "key"}
     return unknown | known | _claimed(None)
@@ -159,6 +159,8 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
         "links": status.links,
         "relayed_links": status.relayed_links,
         "cut_off_from": status.cut_off_from,
+        "ignores": status.ignored_names,
+        "is_ignored": status.is_ignored,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,

@@ -14,12 +14,13 @@ import time
 import warnings
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip.codec.body import malformed
 from gossip.codec.difference import is_difference
 from gossip.loop.downloads import Progress, Take
 from gossip.loop.steps import LoopSteps
+from gossip.protocol.exchanging.ignored_members import is_outvoted
 from gossip.protocol.interface.messages import START_DIGEST_BYTES, FragmentRequest, Phase, Purpose, Status
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.node import Node
@@ -34,6 +35,13 @@ Result = TypeVar("Result")
 Waits = Generator[float, None, Result]  # yields the seconds to wait before it goes on
 
 
+class MeanCounts(NamedTuple):
+    """How many models a mean has, and how many were left out because they are far from the others."""
+
+    models: int
+    left_out: int = 0
+
+
 class Peers(Protocol):
     """The node, as the user's thread needs it for a mean. node.py describes these methods."""
 
@@ -44,6 +52,7 @@ class Peers(Protocol):
     @property
     def notify(self) -> Callable[[str], object]: ...
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
+    def own_status(self) -> Status: ...
     def set_status(self, **fields: Any) -> None: ...
     def end_run(self) -> Waits[bool]: ...
     def download(
@@ -57,6 +66,16 @@ def statuses_of(node: Node, or_gone: bool) -> dict[bytes, Status]:
     return {each.key: each.status for each in members if or_gone or is_trained(each)}
 
 
+def ignored_among(statuses: dict[bytes, Status]) -> set[bytes]:
+    """The members that count in no mean; none if that would be all."""
+    ignored = {
+        key
+        for key, status in statuses.items()
+        if status.is_ignored or is_outvoted(key, [statuses[other] for other in statuses if other != key])
+    }
+    return ignored if len(ignored) < len(statuses) else set()
+
+
 def wait_for(waits: Waits[Any]) -> None:
     """Run it to its end in real time."""
     with closing(waits):
@@ -65,11 +84,13 @@ def wait_for(waits: Waits[Any]) -> None:
 
 
 @contextmanager
-def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_s: float) -> Iterator[int]:
+def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_s: float) -> Iterator[MeanCounts]:
     """See `LoopMember.mean`. For the user's thread, in real time."""
     deadline, requests = sync.clock() + within_s, transfer.requests(Purpose.MEAN)
-    if not (members := list(peers.statuses())[:ASKED_MAX]):
-        yield 1
+    others, own_status = peers.statuses(), peers.own_status()
+    ignored = ignored_among(others | {peers.key: own_status}) | set(filter(own_status.is_ignoring, others))
+    if not (members := [key for key in others if key not in ignored][:ASKED_MAX]):
+        yield MeanCounts(1, len(others))
         return
 
     def take(member: bytes, index: int, body: bytes) -> None:
@@ -79,8 +100,15 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
     # Our model is set aside first, so that members who ask for it meanwhile get it from the copy.
     with closing(transfer.new_bodies()) as bodies, sync.whole.set_aside() as own:
         wait_for(peers.download(members, requests, take, lambda: sync.clock() < deadline))
-        sync.whole.write(transfer.mean_of(bodies, members, own))
-        yield 1 + sum(bodies.count(member) == len(requests) for member in members)
+        whole = [key for key in members if bodies.count(key) == len(requests)]
+        ignored.update(transfer.outliers_among(bodies, whole, {peers.key: own}))
+        whole = [key for key in whole if key not in ignored]
+        if not whole:  # our own model has to fill in what has not arrived
+            ignored.discard(peers.key)
+        has_own = peers.key not in ignored
+        members = [key for key in members if key not in ignored]
+        sync.whole.write(transfer.mean_of(bodies, members, own if has_own else None))
+        yield MeanCounts(len(whole) + int(has_own), len(ignored))
 
 
 class FinalMean:
@@ -101,10 +129,17 @@ class FinalMean:
                 yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()
                 made = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
-                sources = sorted((key for key in made if made[key]), key=lambda key: (-made[key], key))[:ASKED_MAX]
+                ignored = ignored_among(others | {peers.key: peers.own_status()})
+                sources = [key for key in made if made[key] and key not in ignored]
+                sources = sorted(sources, key=lambda key: (-made[key], key))[:ASKED_MAX]
                 if others:
                     yield from self._gather(bodies, sources)
                 whole = sorted(key for key in sources if bodies.count(key) == len(self._requests))
+                for key in transfer.outliers_among(bodies, whole, {}):
+                    whose = "this member" if key == peers.key else f"member {key.hex()[:8]}"
+                    peers.notify(f"the final mean leaves out the model of {whose}, which is far from the others'")
+                    whole.remove(key)
+                    sources.remove(key)
                 digest = hashlib.sha256(b"".join(whole)).digest()[:START_DIGEST_BYTES]
                 peers.set_status(final_mean=digest)
                 yield from self._wait("to get the mean", lambda status: bool(status.final_mean))

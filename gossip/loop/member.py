@@ -382,17 +382,17 @@ class LoopMember:
         """In this `with` block the model holds the mean of the members' models now, to be evaluated or saved.
 
         Make no steps in it. The mean is of up to nine members, and of what came from them in time. `as` gets
-        the number of models in it. Warns where members that train could not be reached.
+        the number of models in it. Ignored members are left out. Warns where others could not be reached.
         """
         if not self._node.is_over:
             self.catch_up(within_s)
-        with self._trainer.holding_mean(self._node, within_s) as models:
+        with self._trainer.holding_mean(self._node, within_s) as (models, left_out):
             self._node.refresh()
             members = len(self._node.members)
-            if models < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
+            if models + left_out < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
                 held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
-                    f"swarm.mean() could not reach {members - models} of the {members} members within "
+                    f"swarm.mean() could not reach {members - models - left_out} of the {members} members within "
                     f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
                     stacklevel=3,
                 )

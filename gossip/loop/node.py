@@ -25,6 +25,7 @@ from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.downloads import Download, Progress, Take
 from gossip.loop.means import Waits, statuses_of
 from gossip.loop.member_links import LiveRoutes, MemberLinks
+from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember
@@ -34,7 +35,6 @@ from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
 from gossip.net.virtual_networks import virtual_network
-from gossip.observe import Silent
 from gossip.protocol.ending import stopping
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, State, Status
@@ -107,7 +107,6 @@ class BackgroundNode:
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
         self._linked_at, self._said_cut_off = time.perf_counter(), False
-        self._said_slow_link = False
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -155,6 +154,10 @@ class BackgroundNode:
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
         self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+
+    def own_status(self) -> Status:
+        """What this member tells the others; an empty status once it has left."""
+        return self._call(lambda engine: engine.node.membership.status) or Status()
 
     def set_spent(self, is_spent: bool) -> None:
         """Say whether this member has made its last step."""
@@ -324,9 +327,6 @@ class BackgroundNode:
             self._ticket_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_cut_off(node.membership.cut_off_from)
-        if node.slow_link.notice and not self._said_slow_link:
-            self._said_slow_link = True
-            self.notify(node.slow_link.notice)
         self._trainer.sync.is_alone = not node.links.up
         if node.life.done.steps != self._counted:
             with self._counting:
@@ -389,7 +389,7 @@ class BackgroundNode:
         self.ticket = self._ticket.text()
         if not live.entry.seeds and virtual_network() and (note := ticket_note([transport.address])):
             self.notify(note)
-        live.open_log("node", Silent(), shard=0)
+        live.open_log("node", Notices(self.notify), shard=0)
         return live
 
     def _machine(self) -> NodeSpec:

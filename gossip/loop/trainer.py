@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from gossip.loop.device_sync import DeviceSync
-from gossip.loop.means import FinalMean, Peers, Waits, holding_mean
+from gossip.loop.means import FinalMean, MeanCounts, Peers, Waits, holding_mean
 from gossip.loop.model_sync import ModelSync
 from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
@@ -35,7 +35,7 @@ TIMED_REPORTS = 3  # the duration of a step is their median
 class LoopTrainer:
     """A parameter store and a transfer for a user's model. Make it on the user's thread.
 
-    Its defence has no common samples to try updates on, so it only cuts long ones.
+    Its defence has no common samples to try updates on, so it judges peers by their distance.
 
     Args:
         model: Decides which store and which encoding of transfers it gets: see limits.py.
@@ -104,7 +104,7 @@ class LoopTrainer:
         self.sync.on_download()
         self.transfer.accept(self.sync.whole.read if self.model.is_streamed else None)
 
-    def holding_mean(self, peers: Peers, within_s: float) -> AbstractContextManager[int]:
+    def holding_mean(self, peers: Peers, within_s: float) -> AbstractContextManager[MeanCounts]:
         """See `LoopMember.mean`."""
         return holding_mean(self.transfer, self.sync, peers, within_s)
 

@@ -1,4 +1,4 @@
-"""The thresholds of the defence (trust.py), with the defaults that ship.
+"""The thresholds of the defence (trust.py, outliers.py), with the defaults that ship.
 
 Each node decides these for itself; none is part of the wire format. `analysis/ablation.py` varies any of them.
 """
@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from gossip.rule import Rule
 
 Band = tuple[float, float]  # a rule has no effect up to the first value, and its full effect from the second
+PEERS_MAX = 256  # that are remembered
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrustConfig:
-    """How far a peer's updates are followed: trust.py. Counts are of updates, unless the name says otherwise."""
+    """How far a peer's updates are followed. Counts are of updates, unless the name says otherwise."""
 
     enabled: bool = True  # False follows every peer: it saves some CPU time, and one bad member can spoil the run
     # Peers that must be known before any is compared with the others. Among fewer, a peer with non-IID data looks
@@ -31,10 +32,21 @@ class TrustConfig:
     # persistence of 0.1 to 0.24. Higher gives attackers more room.
     ordinary_ratio: float = 1.5
 
+    # -- Without common samples: a peer's distance, as a multiple of the median peer's --
+
+    # Of the run's largest median. The only holder of a class reaches 4 while it is ignored, so lower locks it out; a
+    # learning rate that is 100 times too high gives 20 or more.
+    outlier_ratio: float = 6.0
+    # Of the present median, for a peer that is as far as an unrelated model. Honest peers that are followed stay near
+    # 1.3, and random weights give 3 to 4 where members are far apart themselves.
+    unrelated_ratio: float = 2.0
+    # Ignored updates, less followed ones, after which a peer is named. Honest ones collect a few as a run begins.
+    report_from: int = 12
+
     # -- Trials: the loss on common samples with an update and without it --
 
-    # An update this many times as long as the baseline is tried; without common samples it is cut to that length. Few
-    # honest updates after the first steps reach 1.5. Lower costs trials, and higher admits more in a single update.
+    # An update this many times as long as the baseline is tried. Few honest updates after the first steps reach 1.5.
+    # Lower costs trials, and higher admits more in a single update.
     length_ratio_max: float = 3.0
     # A jump of the loss on our own batch by so many standard deviations has the updates since the last step tried.
     # Lower costs trials for ordinary hard batches; higher misses harmful updates of ordinary length.
@@ -72,6 +84,14 @@ class TrustConfig:
     # A peer with updates of ordinary length is followed if its model's loss seems within this share of ours. Honest
     # members on a small table differ by 0.01 to 0.1. Higher exempts subtle attackers.
     same_loss_share: float = 0.1
+
+    @property
+    def horizon(self) -> int:
+        """Updates that fill the memory of the smallest baseline. A peer that appears later is new.
+
+        One that is silent so long leaves the baseline, before an attacker's abandoned keys can become its majority.
+        """
+        return self.memory * self.peers_min
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

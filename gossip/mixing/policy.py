@@ -1,4 +1,4 @@
-"""Connects a trainer and its replica to the update rule (gossip/rule) and to the defence (trust.py).
+"""Connects a trainer and its replica to the update rule (gossip/rule) and to the defence (trust.py, outliers.py).
 
 Every trainer gets the same `ExchangePolicy` from its `Replica`. The defence sees each update first, and the rule sees
 what is left of it.
@@ -16,6 +16,7 @@ from gossip.codec.projections import RANK_MAX
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
+from gossip.mixing.outliers import Distance, Outliers, rms
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
 from gossip.protocol.interface.events import NON_IID_FROM
@@ -36,6 +37,7 @@ class ExchangePolicy:
         """statistics: where x has running statistics."""
         self.config, self.layout, self._rule = config, layout, config.rule
         self.trust = Trust(config.trust, statistics)
+        self.outliers, self._low_rank_outliers = Outliers(config.trust), Outliers(config.trust)
         # Low-rank updates have other lengths and effects than those of blocks, so they are compared among themselves.
         self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
         self.rule_state = self._rule.init(layout)
@@ -78,6 +80,27 @@ class ExchangePolicy:
         """For the blocks of the next exchange. The final averaging has none."""
         return 0.0 if self._is_paused else self.controls.outer_momentum
 
+    @property
+    def judges_by_distance(self) -> bool:
+        """Whether `is_near` decides about updates, for lack of common samples. Otherwise `share_of` does."""
+        return self.config.trust.enabled and not self._has_samples
+
+    def is_near(self, peer: bytes, distance: Distance | None, own_norm: Callable[[], float]) -> bool:
+        """Whether an update may stay: see `Outliers.accepts`."""
+        return self.outliers.accepts(peer, distance, own_norm, is_training=not self._is_paused)
+
+    def are_projections_near(self, peer: bytes, theirs: Vector, ours: Vector) -> bool:
+        """Whether to average these projections of both models, as far as their distance decides that."""
+        if not self.judges_by_distance or not (distance := rms(theirs - ours)):
+            return True
+        return self._low_rank_outliers.accepts(peer, Distance(distance), lambda: rms(ours), not self._is_paused)
+
+    def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
+        """See `Outliers.on_steps`."""
+        if self.judges_by_distance:
+            self.outliers.on_steps(peer, steps, own_steps)
+            self._low_rank_outliers.on_steps(peer, steps, own_steps)
+
     def share_of(self, update: Update) -> float:
         """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
         return self.trust.share_of(update) if self.config.trust.enabled else 1.0
@@ -115,6 +138,7 @@ class ExchangePolicy:
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self._measure_run(progress)
+        self.outliers.period = self._low_rank_outliers.period = min(self.steps, self.rule_state.measured.period)
         self.controls = self._controls_at(min(1.0, progress))
 
     def _measure_run(self, progress: float) -> None:
@@ -151,13 +175,14 @@ class ExchangePolicy:
 
     def is_worse(self, peer: bytes) -> bool:
         """Whether this peer is to move towards us even where we do not follow it."""
-        return self.trust.is_worse(peer)
+        return self.judges_by_distance or self.trust.is_worse(peer)
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
-        """The trainer has common samples: see `Trust.judge_by`. Without any, only long updates are cut."""
+        """The trainer has common samples: see `Trust.judge_by`."""
         self.trust.judge_by(loss, gradient)
         self._low_rank_trust.judge_by(loss, gradient)
         self._has_samples = True
+        self.outliers = Outliers(self.config.trust)  # its verdicts would never be revised
 
     def on_gradient(self, gradient: Vector, loss: float) -> None:
         """See `Trust.on_gradient`."""
@@ -190,6 +215,7 @@ class ExchangePolicy:
         return {
             "trust": self.trust.state(),
             "low_rank_trust": self._low_rank_trust.state(),
+            "peak_distance": self.outliers.peak,
             "persistence": self.rule_state.measured.persistence,
         }
 
@@ -199,5 +225,6 @@ class ExchangePolicy:
             self.trust.restore(state["trust"])
         if "low_rank_trust" in state:
             self._low_rank_trust.restore(state["low_rank_trust"])
+        self.outliers.peak = float(state.get("peak_distance", 0.0))
         self.rule_state.measured.persistence = float(state.get("persistence", 0.0))
         self.controls = self._controls_at(0.0)

@@ -68,7 +68,7 @@ class Projecting:
 
     def answer(self, offer: Projections, before: Vector, mixed: MixStatistics, peer: bytes) -> bytes:
         """After the offer's blocks; empty if we have not moved. before: our projections before them."""
-        if not (bound := self._bound(mixed)):
+        if not (bound := self._bound(mixed)) or not self._policy.are_projections_near(peer, offer.of_x, before):
             return b""
         data = self.low_rank.answer(self._x, self._momentum, offer, before, bound, partial(self._move, peer))
         if data and offer.factors:
@@ -116,6 +116,8 @@ class Projecting:
 
     def _bound(self, mixed: MixStatistics) -> float:
         """Half the distance between both models, as the blocks that the defence has accepted show it."""
+        if self._policy.judges_by_distance and 2 * mixed.failed > mixed.blocks:  # the peer may be at any distance
+            return 0.0
         return mixed.is_followed * mixed.displacement_rms * math.sqrt(self._store.exchanged)
 
     def _move(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:

@@ -34,6 +34,7 @@ from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
+from gossip.mixing.outliers import Distance, rms
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import Projecting
 from gossip.mixing.second_moments import SecondMoments
@@ -47,6 +48,7 @@ from gossip.rule.low_rank import Projections
 from gossip.rule.outer_momentum import OuterMomentum
 
 Part = TypeVar("Part")
+NORM_SAMPLE = 4096  # values from which the norm of the model is estimated
 
 
 class Outgoing(NamedTuple, Generic[Part]):
@@ -93,9 +95,9 @@ class Replica:
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
         self._mixed_with = np.zeros(store.blocks, np.int32)  # the `tag_of` the peer in that exchange
         self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
-        self._has_statistics = np.zeros(store.blocks, np.bool_)
+        self.has_statistics = np.zeros(store.blocks, np.bool_)  # blocks with running statistics
         for span in store.statistics:
-            self._has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
+            self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
         self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
 
@@ -157,6 +159,7 @@ class Replica:
             self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
             if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
                 return None
+            self._record_drift(blocks)
             offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks, with_square_means), is_compact)
         awaited = sum(not each.is_given_up for each in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
@@ -174,7 +177,7 @@ class Replica:
         ages = np.maximum(self.counts.exchanges - self._mixed_at[among], 0)
         squares, last = self.store.gradient_squares[among], self._mixed_with[among]
         candidates = Candidates.of(among, squares, last, count * BLOCK / self.store.exchanged, peer, turn)
-        candidates = candidates._replace(has_statistics=self._has_statistics[among])
+        candidates = candidates._replace(has_statistics=self.has_statistics[among])
         scores = self.policy.scores(drift, ages, candidates)
         lost = self.coder.lost_blocks() - among.start
         scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
@@ -238,6 +241,9 @@ class Replica:
     ) -> tuple[AnyAnswer, MixStatistics]:
         x, blocks = self.store.x, offer.blocks
         is_coarse = self._are_coarse(blocks)
+        if self.policy.judges_by_distance and self.policy.steps and not self.counts.offers:
+            self.coder.measure(x, self._drift, blocks)
+            self._record_drift(blocks)
         with self.store.variances.widened(x):
             applied = self.coder.respond(x, offer, unmoved)
             # A peer with a worse model gets its whole update even if we drop ours, or it could never recover.
@@ -330,7 +336,11 @@ class Replica:
         x, ref, levels = self.store.x, self.store.ref, applied.levels
         update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
         in_x = update._replace(blocks=self.store.rows_of(blocks))
-        share, has_changed = self.policy.share_of(update), update.length > 0.0
+        if self.policy.judges_by_distance:
+            share = 1.0 if self._is_near(blocks, applied, in_x) else 0.0
+        else:
+            share = self.policy.share_of(update)
+        has_changed = update.length > 0.0
         if share < 1.0:
             in_x.take_from(x, ref)
             levels *= self._draw.random(levels.shape, np.float32) < share * share  # each stays in full or not at all
@@ -341,6 +351,24 @@ class Replica:
             levels[:] = share = 0
         self.coder.on_followed(blocks, applied, share)
         return update, bool(share == 1.0)
+
+    def _is_near(self, blocks: Blocks, applied: Applied, in_x: Update) -> bool:
+        """Whether an update's peer is no outlier. Running statistics are left out: they move further than weights."""
+        is_judged = ~self.has_statistics[blocks]
+
+        def own_norm() -> float:
+            """In these blocks, or in the whole model if that is larger: some tensors begin at 0."""
+            before, whole = self.store.x.reshape(-1, BLOCK)[in_x.blocks] - in_x.change, self.store.rule_values
+            return max(rms(before[is_judged]), float(np.median(np.abs(whole[:: whole.size // NORM_SAMPLE | 1]))))
+
+        return self.policy.is_near(in_x.peer, Distance.of(applied, is_judged), own_norm)
+
+    def _record_drift(self, blocks: Blocks) -> None:
+        """Tell the defence how far our own steps have moved these blocks, which were just measured."""
+        if not (self.policy.judges_by_distance and self.policy.steps):
+            return
+        if (drift := self._drift[blocks[~self.has_statistics[blocks]]]).size:
+            self.policy.outliers.on_own_drift(math.sqrt(max(0.0, drift.mean()) / BLOCK))
 
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0

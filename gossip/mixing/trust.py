@@ -14,7 +14,7 @@ Rules 2 and 3 exempt a peer whose updates are of ordinary length and hardly chan
 converged, each member pulls towards the optimum of its own samples, always the same way and harmlessly.
 
 The baseline is the median over the peers that we have known longest. So new keys, however many, have no say in it, and
-a bad minority cannot shift it. Without common samples (common_samples.py) a long update is cut, and that is all.
+a bad minority cannot shift it. Without common samples (common_samples.py) outliers.py judges instead.
 
 To add a rule, put its thresholds into `TrustConfig` and what it remembers into `PeerStats`. Then have it mark updates
 as suspect in `share_of`, or lower the share in `_share_by_record`. Give it a row in analysis/ablation.py.
@@ -32,11 +32,10 @@ import numpy as np
 
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.updates import approach, products
-from gossip.mixing.config import Band, TrustConfig
+from gossip.mixing.config import PEERS_MAX, Band, TrustConfig
 from gossip.mixing.peer_stats import PeerBaseline, PeerStats, smoothed
 from gossip.mixing.update import Update, Vector
 
-PEERS_MAX = 256  # that are remembered
 REVERTIBLE_MAX = 8  # updates since our last step that can be reverted: after the last step of a run there are many
 
 
@@ -58,9 +57,7 @@ class Trust:
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
         self._baseline = PeerBaseline()
         self._updates = 0  # of all peers
-        # Updates that fill the memory of the smallest baseline. A peer that appears later is new. One that is silent so
-        # long leaves the baseline, before an attacker's abandoned keys can become its majority.
-        self._horizon = config.memory * config.peers_min
+        self._horizon = config.horizon
         self.gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
         self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0
@@ -150,8 +147,6 @@ class Trust:
             return 0.0 if known.ignored else self._trust_in(known)
         if self._unjudged is not None:
             update = update.without(self._unjudged)
-        if self._common_loss is None and not (length := update.length):
-            return 1.0
         peer, usual_length = self._record(update.peer, length)
         peer.is_suspect = length > config.length_ratio_max * usual_length or peer.strikes > 0 or peer.on_trial > 0
         peer.on_trial = max(0, peer.on_trial - 1)
@@ -162,8 +157,6 @@ class Trust:
             return 0.0
         if len(self._peers) < config.peers_min:
             return 1.0
-        if self._common_loss is None:
-            return min(1.0, config.length_ratio_max * usual_length / length)
         return self._share_by_record(peer, update)
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:

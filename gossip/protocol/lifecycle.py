@@ -15,6 +15,7 @@ from gossip.protocol.connections.links import Links
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.ending.stopping import has_ended
+from gossip.protocol.exchanging.ignored_members import IgnoredMembers
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
@@ -62,6 +63,7 @@ class Lifecycle:
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
+        self.ignored = IgnoredMembers(membership)
         self.alone = BeingAlone(settings, membership)
         self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
@@ -140,12 +142,12 @@ class Lifecycle:
             return self._start_training(now, ramp_steps=0)
         return self._download_state(now) if self.source == Source.SWARM else []
 
-    def _download_state(self, now: float) -> list[ev.Effect]:
+    def _download_state(self, now: float, event: str = "far_behind") -> list[ev.Effect]:
         """Download the swarm's state as a newcomer does. Our own is kept until that is complete."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
         reading = self.progress.clock.told() or self.progress.reading
-        note = ev.Emit("far_behind", {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
+        note = ev.Emit(event, {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
         return [note, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
@@ -210,6 +212,9 @@ class Lifecycle:
         if self.phase != Phase.TRAINING:
             return []
         effects: list[ev.Effect] = [ev.SetProgress(self.progress.fraction, self.progress.while_s(event.step_s, now))]
+        effects += self.ignored.on_steps(event, self.links.up)
+        if not self.progress.is_over and self.ignored.begins_download(self.progress.fraction, is_run_over=False):
+            return effects + self._download_state(now, "replacing_model")
         is_due = self.progress.evaluation_is_due()
         if self.evaluation_budget.begins_one(is_due, now):
             effects.append(ev.Evaluate(full=False))
@@ -310,7 +315,7 @@ class Lifecycle:
         hopeless = self.joiner.why_hopeless(self.progress, now, self.commands.is_stopped)
         if has_run_ended and not self.has_state:
             hopeless = ENDED_FIRST
-        is_back = self.settings.resumed and not self.has_state
+        is_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
         if is_back and (hopeless or self.resuming.is_left_alone(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)
         return effects + self.finish(OLD_TICKET if self._has_old_ticket else hopeless, now) if hopeless else effects
@@ -355,6 +360,8 @@ class Lifecycle:
         return [*effects, ev.Emit("rolled_back", {"step": self.done.steps}), ev.Finish(ROLLED_BACK)]
 
     def _settle(self, now: float) -> list[ev.Effect]:
+        if self.ignored.is_ignored and not self.settling.would_download() and self.ignored.begins_download(1.0, True):
+            return self._download_state(now, "replacing_model")
         self.progress.stop(now)
         self._enter(Phase.SETTLING)
         self.settling.begin(now, self.done.step_s)

@@ -73,6 +73,8 @@ class Reports:
             "wants_end": status.wants_end,
             **peers,
             "cut_off_from": self.membership.cut_off_from,
+            "ignores": status.ignored_names,
+            "is_ignored": status.is_ignored,
             "exchanges": self.exchanges.completed,
             "exchanges_failed": self.exchanges.failed,
             "exchanges_answered": self.exchanges.answered,

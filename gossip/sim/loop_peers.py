@@ -53,6 +53,9 @@ class SimPeers:
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
         return statuses_of(self._node.node, or_gone) if self.is_alive else {}
 
+    def own_status(self) -> Status:
+        return self._node.node.membership.status
+
     def set_status(self, **fields: Any) -> None:
         self._node.node.membership.set_status(**fields)
 

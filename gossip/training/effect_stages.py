@@ -134,6 +134,7 @@ class EffectStages:
         replica = self._replica
 
         def mix(offer: Incoming[AnyOffer]) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
+            self._count_steps_of_peer(effect)
             return replica.respond(offer, effect.peer, effect.crossing, effect.with_momentum)
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
@@ -158,12 +159,16 @@ class EffectStages:
                 self._replica.forget(exchange_id)
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_begun = True
+            self._count_steps_of_peer(effect)
             done = self._replica.apply(exchange_id, answer, effect.peer)
             counts = done.blocks, done.failed, done.momentum_mixed
             return ev.Mixed(exchange_id, *counts, done.relative_distance, self._share(done.blocks))
 
         decode = _reading(effect, Where.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body))
         return [decode, Stage(self._trainer.store_thread, mix)]
+
+    def _count_steps_of_peer(self, effect: ev.Respond | ev.Apply) -> None:
+        self._replica.policy.on_peer_steps(effect.peer, effect.header.step, self._trainer.steps)
 
     def _share(self, blocks: int) -> float:
         """Of the model that is not frozen."""

@@ -143,5 +143,6 @@ def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: flo
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     measured = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
-    controls = trainer.replica.policy.controls
-    return ev.StepsDone(*done, *measured, controls.share, controls.heterogeneity, controls.second_moments)
+    controls, outliers = trainer.replica.policy.controls, trainer.replica.policy.outliers
+    wanted = controls.share, controls.heterogeneity, controls.second_moments
+    return ev.StepsDone(*done, *measured, *wanted, outliers.ignored, outliers.disputed)

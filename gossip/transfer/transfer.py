@@ -10,7 +10,7 @@ Fragments are kept as they came until all are here, so a download never spoils t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from gossip.codec.difference import is_difference
 from gossip.codec.fragment import blocks_in, decode_fragment, encode_fragment, fragment_of
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.outliers import MAJORITY_FROM, unrelated_models
 from gossip.mixing.replica import Replica
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
@@ -30,6 +31,8 @@ from gossip.transfer.files import Bodies, Read
 
 # A whole model, one fragment after the other: its blocks, and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
+
+COMPARED_FRAGMENTS = 8  # evenly spread, by which models are compared before their mean is taken
 
 
 class Received(NamedTuple):
@@ -200,6 +203,26 @@ class ModelTransfer:
         return ((blocks, read(blocks) if each is None else each.values) for blocks, each in self._first_of(donors))
 
     # -- Means ---------------------------------------------------------------------------------------
+
+    def outliers_among(self, bodies: Bodies, members: Sequence[bytes], local: Mapping[bytes, Read]) -> list[bytes]:
+        """Find the models that would spoil a mean, by their weights or their running statistics.
+
+        Args:
+            bodies: Hold the whole models of `members`.
+            members: Their keys.
+            local: Read further models, by their members' keys.
+        """
+        config, last = self.replica.policy.config.trust, self.replica.fragments - 1
+        if not config.enabled or len(members) + len(local) < MAJORITY_FROM:
+            return []
+        indices = sorted({last * n // (COMPARED_FRAGMENTS - 1) for n in range(COMPARED_FRAGMENTS)})
+        samples = {key: np.concatenate([read(self._blocks_in(n)) for n in indices]) for key, read in local.items()}
+        for key in members:
+            samples[key] = np.concatenate([self.decode(n, bodies.get(key, n) or b"").values for n in indices])
+        is_statistic = self.replica.has_statistics[np.concatenate([self._blocks_in(n) for n in indices])]
+        weights, statistics = ({key: samples[key][rows] for key in samples} for rows in (~is_statistic, is_statistic))
+        # Healthy members' statistics follow their own data, so they may be as far apart as they are large.
+        return unrelated_models(weights, config, 1.0) or unrelated_models(statistics, config, config.outlier_ratio)
 
     def mean_of(self, bodies: Bodies, members: Sequence[bytes], own: Read | None = None) -> Fragments:
         """The mean of what these members have sent, and of `own`. The same bodies give the same bits everywhere."""

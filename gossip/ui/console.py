@@ -16,7 +16,17 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossip.history import GONE, OWN_COPIES, Event, NodeHistory, accuracy_note, has_model, some_of
+from gossip.history import (
+    GONE,
+    OWN_COPIES,
+    Event,
+    NodeHistory,
+    accepted_again_line,
+    accuracy_note,
+    finding_line,
+    has_model,
+    some_of,
+)
 from gossip.protocol.interface.routes import described
 from gossip.ui.streams import printable
 
@@ -227,7 +237,7 @@ class SwarmConsole:
         self.view.on_event(event)
         if event["event"] == "finding" and event.get("kind") not in self._said_once:
             self._said_once.update(kind for kind in FOUND_BY_ALL if kind == event.get("kind"))
-            self.say(f"{event['node']}: {event['saw']}: {event['means']}. Try: {event['try']}")
+            self.say(f"{event['node']}: {finding_line(event)}")
         if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
             self._has_suggested_scaling = True
             self.say(SCALING_SUGGESTION)
@@ -437,6 +447,8 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "chunk_failed": lambda e: _with(e, f"chunk {e.get('chunk', '-')} of the data is asked for again"),
     "far_behind": lambda e: "the swarm is far ahead: taking its state",
+    "replacing_model": lambda e: "the others ignore this member: taking their model",
+    "accepted_again": accepted_again_line,
     **TROUBLES,
     "leaving": lambda e: _with(e, "leaving"),
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",

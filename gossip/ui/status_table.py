@@ -63,6 +63,7 @@ def headlines(report: Report) -> list[str]:
         f"running for {duration(swarm['run_s'])}",
         f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} {unit}/s{ends}",
         *_swarm_notes(swarm),
+        *_ignored_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
         *_version_notes(report["nodes"]),
     ]
@@ -77,6 +78,14 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
         yield f"accuracy: {note}"
     if absent := swarm.get("absent_classes"):
         yield f"no member here holds out samples of {some_of(absent)}"
+
+
+def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
+    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    ignoring = [node for node in living if node.get("ignores")]
+    for node in living:
+        if names := [other["name"] for other in ignoring if node["key"][:8] in other["ignores"]]:
+            yield f"{node['name']} is ignored by {some_of(names)}: its model is far from theirs"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:
@@ -144,6 +153,8 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         state = node["state"]
     elif when == "past":
         state = f"was {state}"
+    elif node.get("is_ignored") and node["state"] == "alive":
+        state = "ignored"
     accuracy, loss, heard_s = node["accuracy"], node["loss"], node["heard_s"]
     address = node["address"].partition(",")[0]
     has_loss = loss is not None and (loss != 0 or when == "past")  # members tell each other 0 where there is none

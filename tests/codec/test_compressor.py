@@ -41,6 +41,7 @@ class Recording(ExchangePolicy):
     """Follows a fixed share of every update, and keeps the last one."""
 
     share = 1.0
+    judges_by_distance = False
 
     def share_of(self, update: Update) -> float:
         return self.share
@@ -161,7 +162,7 @@ def test_damaged_body_is_refused_or_harmless() -> None:
 def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i, j = pair()
     i.offer()
-    trainer = SimpleNamespace(replica=j.replica, store_thread=Where.TRAINER)
+    trainer = SimpleNamespace(replica=j.replica, store_thread=Where.TRAINER, steps=1)
     body = i.coder.encode_offer(i.sent._replace(payload=b"short")).body
     effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
     decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]

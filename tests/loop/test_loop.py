@@ -359,7 +359,7 @@ def test_the_mean_includes_a_member_that_nobody_can_dial(tmp_path: Path) -> None
         with LoopMember(model(Weights()), given, 0, "b"):
             wait_until(lambda: first.members == 2)
             own.w[:] = 0.0
-            with first._trainer.holding_mean(first._node, 30.0) as models:
+            with first._trainer.holding_mean(first._node, 30.0) as (models, _):
                 assert (own.w[0], models) == (pytest.approx(2.0, abs=0.1), 2)
             with (
                 pytest.warns(match="could not reach 1 of the 2 members.*own parameters") as said,

@@ -86,13 +86,14 @@ def test_a_peer_cannot_keep_a_node_from_writing_checkpoints(attacked: Trainer) -
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 
 
-def test_after_a_restart_old_lengths_do_not_cut_the_updates_that_catch_up() -> None:
-    """A member without common samples comes back far behind, and every peer's update is much longer than its last."""
+def test_restarted_member_accepts_the_updates_that_catch_up() -> None:
+    """A member without common samples comes back far behind, and every peer is much further than it was."""
     trainer = trainer_of(is_own=True)
     for peer in HONEST:
         receive(trainer, peer, 1e-3)
     again = restarted(trainer, is_own=True)
-    assert receive(trainer, HONEST[0], 0.1) < 0.1, "without a restart, a single long update is suspect"
+    assert again.policy.outliers.peak == trainer.policy.outliers.peak > 0
+    assert receive(trainer, HONEST[0], 0.1) < 0.1, "without a restart, a single distant peer is an outlier"
     assert receive(again, HONEST[0], 0.1) == pytest.approx(1.0, abs=0.3)
 
 

@@ -18,9 +18,9 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.momentum import BLOCK_BYTES
 from gossip.kernels.ranges import GROWTH_MAX, RANGE_CODE_MAX, RANGES
 from gossip.mixing.device_store import SLICE_OFFERS, DeviceStore
+from gossip.mixing.outliers import Distance
 from gossip.mixing.replica import Incoming
 from gossip.mixing.statistics import MixStatistics
-from gossip.mixing.update import Update
 from gossip.mixing.warmup import warm_up
 from tests.mixing.members import BETAS, BLOCKS, DIM, STEPS, Adam, Member, NewStore, array_store, pair, total
 
@@ -458,18 +458,45 @@ def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
 # -- The defence ---------------------------------------------------------------------------------------
 
 
-def expect_updates(member: Member, length: float) -> None:
-    """Five peers have each sent an update of this length."""
-    levels, by = np.ones((1, BLOCK), np.int8), np.full(1, length, np.float32)
-    for number in range(5):
-        member.replica.policy.share_of(Update(bytes([number]), ALL_BLOCKS[:1], levels, by, length))
+def follow_only(member: Member, share: float) -> None:
+    """Its defence has common samples, and allows this share of every update."""
+    policy = member.replica.policy
+    policy.judge_by(lambda samples: 1.0, None)
+    policy.trust.share_of = lambda update: share
+
+
+def with_near_peers(member: Member) -> None:
+    """Three peers have each shown a small distance."""
+    for number in range(3):
+        member.replica.policy.is_near(bytes([number]), Distance(1e-4), lambda: 1.0)
+
+
+@pytest.mark.parametrize("outlier_offers", [True, False])
+def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
+    outlier, healthy = pair(new_store, 2)
+    with_near_peers(healthy)
+    before, distance = healthy.x.copy(), norm(outlier.x - healthy.x)
+    done = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
+    assert not done.is_followed and np.abs(healthy.x - before).max() <= ROUNDING
+    assert norm(outlier.x - healthy.x) < 0.7 * distance
+
+
+def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
+    """With non-IID data they are much further apart than weights."""
+    i, j = pair(new_store, 3, movement=1e-4)
+    with_near_peers(j)
+    j.replica.has_statistics[0] = True
+    i.rows[0] += np.random.default_rng(0).choice(np.float32([-0.1, 0.1]), BLOCK)
+    i.ranges[0] = 0.8
+    done = i.exchange_with(j).responder
+    assert done.is_followed and done.displacement_rms > 0.01
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
-def test_responder_that_cuts_a_long_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
+def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
     """Its answer says what is left of the update, so both sides move by the same amount."""
     i, j = pair(new_store, 2)
-    expect_updates(j, 1e-4)
+    follow_only(j, 0.1)
     before, theirs, distance = total(i, j), j.x.copy(), norm(i.x - j.x)
     done = i.exchange_with(j, fraction).responder
     assert not done.is_followed and done.failed == 0
@@ -477,10 +504,10 @@ def test_responder_that_cuts_a_long_update_keeps_the_sum(new_store: NewStore, fr
     assert np.abs(total(i, j) - before).max() <= 1e-5
 
 
-def test_offerer_that_cuts_a_long_update_changes_the_sum(new_store: NewStore) -> None:
+def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStore) -> None:
     """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
     i, j = pair(new_store, 2, movement=0.0)
-    expect_updates(i, 1e-3)
+    follow_only(i, 0.6)
     i.x += np.float32(0.01)
     before, ours = total(i, j), i.x.copy()
     assert not i.exchange_with(j).offerer.is_followed
@@ -489,9 +516,9 @@ def test_offerer_that_cuts_a_long_update_changes_the_sum(new_store: NewStore) ->
     assert i.replica.applied_in_part == 1
 
 
-def test_moments_are_dropped_when_the_defence_cuts_their_update(new_store: NewStore) -> None:
+def test_moments_are_dropped_when_the_defence_drops_their_update(new_store: NewStore) -> None:
     i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
-    expect_updates(j, 1e-4)
+    with_near_peers(j)
     squares = j.adam.squares.copy()
     done = i.exchange_with(j, with_moments=True)
     assert done.offerer.momentum_mixed == done.responder.momentum_mixed == 0

@@ -82,30 +82,6 @@ def test_a_long_update_is_tried_and_reverted_if_it_harms() -> None:
     assert shares == [0.0] * CONFIG.probation + [1.0]
 
 
-def test_without_common_samples_a_long_update_is_cut() -> None:
-    model = Quadratic()
-    model.trust = trust_by()
-    for peer in HONEST:
-        model.let(model.update(peer, 0.01))
-    assert model.let(model.update(BAD, 0.1)) == pytest.approx(CONFIG.length_ratio_max / 10)
-    for peer in HONEST[:3]:
-        model.let(model.update(peer, 0.1))
-    assert model.let(model.update(BAD, 0.1)) == 1.0, "most say that we are far away, so we are"
-
-
-def test_running_statistics_do_not_make_an_update_long() -> None:
-    """With non-IID data they were 95 % of the updates that were cut, and the weights beside them were cut too."""
-    model = Quadratic()
-    model.trust = trust_by(statistics=(slice(0, BLOCK),))
-    for peer in HONEST:
-        model.let(model.update(peer, 0.01))
-    for length, share in ((0.01, 1.0), (0.1, CONFIG.length_ratio_max / 10)):
-        change = model.update(BAD, length).change
-        change[0] = 1.0
-        assert model.let(update_of(BAD, change)) == pytest.approx(share, rel=0.05)
-    assert model.let(update_of(BAD, change[:1])) == 1.0
-
-
 def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
     """One that is as long as any other, and too clever for the first look."""
     model = Quadratic()
@@ -227,7 +203,6 @@ def test_a_wide_update_of_a_peer_in_doubt_is_tried_whatever_the_gradient_says(bl
 def test_new_keys_have_no_say_in_what_is_usual() -> None:
     """Twenty of them beside seven old peers would make their long updates the usual ones."""
     model, old = Quadratic(), (*HONEST, b"sixth", b"seventh")
-    model.trust = trust_by()
     for _ in range(3):
         assert all(model.let(model.update(peer, 0.01)) == 1.0 for peer in old)
         assert all(model.let(model.update(bytes([key]), 1.0)) < 0.05 for key in range(20))

@@ -44,6 +44,10 @@ statuses = st.builds(
     unfrozen=st.binary(max_size=msg.UNFROZEN_BYTES_MAX),
     frozen_sketch=st.binary(max_size=msg.FROZEN_SKETCH_BYTES_MAX),
     buffer_sketch=st.binary(max_size=msg.BUFFER_SKETCH_BYTES_MAX),
+    ignores=st.binary(max_size=msg.IGNORED_MAX * msg.SHORT_KEY_BYTES),
+    disputes=st.binary(max_size=msg.SHORT_KEY_BYTES),
+    is_ignored=st.booleans(),
+    scales=st.binary(max_size=msg.SCALES_BYTES_MAX),
 )
 updates = st.builds(
     msg.Update,

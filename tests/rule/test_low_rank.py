@@ -38,7 +38,7 @@ def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
     replica = Replica(store, seed, PolicyConfig(rule=Rule(codec=Float32())))
     errors = np.random.default_rng(seed).standard_normal(ROWS)
     state.step(x, np.append(np.outer(errors, np.linspace(1, 2, COLUMNS)), errors).astype(np.float32), 0.01)
-    return SimpleNamespace(replica=replica, store_thread=Where.TRAINER, x=x, **state.arrays)
+    return SimpleNamespace(replica=replica, store_thread=Where.TRAINER, steps=1, x=x, **state.arrays)
 
 
 def test_the_kernels_are_matrix_products() -> None:

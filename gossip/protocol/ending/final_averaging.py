@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable
 from gossip.protocol.ending.dimension_exchange import ROUNDS_MIN, DimensionExchange
 from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.members.membership import Member, Membership, is_trained
 
 BODY_BYTES = 890_000  # bytes of parameters in one exchange
 FINE_BITS = 8  # per parameter, where the usual grid would leave models apart
@@ -111,10 +111,15 @@ class FinalAveraging:
         """step_s: how long one of our own steps takes."""
         self.began_at = self._next_at = now
         trained = [member.status for member in self._membership.alive() if is_trained(member)]
-        all_can = all(status.reads_differences for status in (self._membership.status, *trained))
-        self.by_download |= all_can and len(trained) < DOWNLOADING_MAX
+        self.by_download = self.would_download()
         theirs = [status.run_s / status.step for status in trained if status.step > 0]
         self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(theirs, default=0.0)))
+
+    def would_download(self) -> bool:
+        """Whether the present members end by downloading each other's models, and not with exchanges."""
+        trained = [member.status for member in self._membership.alive() if is_trained(member)]
+        all_can = all(status.reads_differences for status in (self._membership.status, *trained))
+        return self.by_download or (all_can and len(trained) < DOWNLOADING_MAX)
 
     def release(self) -> None:
         """The trainer needs the other members no longer."""
@@ -259,7 +264,7 @@ class FinalAveraging:
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.
         members = self._membership.members
-        partners = {peer: members[peer] for peer in linked if peer in members and is_trained(members[peer])}
+        partners = {peer: members[peer] for peer in linked if peer in members and self._takes_part(members[peer])}
         self._lonely_since = math.inf if partners else min(self._lonely_since, now)
         if not partners:
             return now - self._lonely_since >= LONELY_S
@@ -268,7 +273,7 @@ class FinalAveraging:
             return False
         if self._completed_before is None:
             self._completed_before = self._completed
-            if len(partners) == sum(map(is_trained, others)):
+            if len(partners) == sum(map(self._takes_part, others)) and not self._membership.status.is_ignored:
                 rounds = 1 if self.is_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
                 self._exchange_at = now
@@ -285,6 +290,11 @@ class FinalAveraging:
         rounds = EXCHANGES if self._distance < AGREED and not self._has_strays else EXCHANGES_MAX
         rounds = rounds if are_readable else 2 * EXCHANGES_MAX
         return self._completed - self._completed_before >= rounds * self.exchanges
+
+    def _takes_part(self, member: Member) -> bool:
+        """Nobody waits to agree with a member that is ignored. It makes offers of its own, which are answered."""
+        is_ignored = member.status.is_ignored or self._membership.status.is_ignoring(member.key)
+        return is_trained(member) and not is_ignored
 
     def _are_pieces_done(self, partners: Collection[bytes], now: float) -> bool:
         """One pass over the model with each partner of the plan; where that is not exact, more with random ones."""

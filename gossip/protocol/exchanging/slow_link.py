@@ -18,17 +18,17 @@ TOO_LATE = 0.5  # progress from which the advice is of no use
 
 
 class SlowLinkWatch:
-    """Reports at most once. notice: the finding as a sentence; empty until then."""
+    """Reports at most once."""
 
     def __init__(self, parameters: int) -> None:
-        self.notice = ""
+        self._has_reported = False
         self._model_bytes, self._slow_since = parameters * BITS / 8, math.inf
 
     def check(self, bytes_per_s: float, run_s: float, progress: float, now: float) -> list[Effect]:
         """bytes_per_s: that the link allows; infinite if unknown. run_s: of the whole run, at its present speed."""
         is_slow = bytes_per_s * run_s < TOO_FEW * self._model_bytes
         self._slow_since = min(self._slow_since, now) if is_slow else math.inf
-        if self.notice or now < self._slow_since + LASTING_S or progress >= TOO_LATE:
+        if self._has_reported or now < self._slow_since + LASTING_S or progress >= TOO_LATE:
             return []
         times = bytes_per_s * run_s / self._model_bytes
         factor = math.ceil(ENOUGH / times)
@@ -38,8 +38,8 @@ class SlowLinkWatch:
             f"an upload of {_speed(factor * bytes_per_s)}, a run {factor} times as long, or 1/{factor} of the trained "
             "parameters, as with frozen layers or LoRA"
         )
-        self.notice = f"{saw}: {means}. Try: {advice}"
-        return [Emit("finding", {"kind": KIND, "saw": saw, "means": means, "try": advice})]
+        self._has_reported = True
+        return [Emit.finding(KIND, saw, means, advice)]
 
 
 def _speed(bytes_per_s: float) -> str:

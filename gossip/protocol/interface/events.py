@@ -83,6 +83,8 @@ class StepsDone:
     share: float = USUAL_SHARE  # this and the next two: what the update rule asks for, see `gossip.rule.Controls`
     heterogeneity: float = 0.0
     second_moments: float = 0.0
+    ignored: tuple[bytes, ...] = ()  # this and the next: keys of peers, see `mixing.outliers.Outliers`
+    disputed: tuple[bytes, ...] = ()
 
     @property
     def is_non_iid(self) -> bool:
@@ -478,6 +480,11 @@ class Emit:
 
     name: str
     fields: dict[str, Any] = field(default_factory=dict)
+
+    @classmethod
+    def finding(cls, kind: str, saw: str, means: str, advice: str) -> Emit:
+        """An event that the user should act on: what was seen, what it means, and what to try."""
+        return cls("finding", {"kind": kind, "saw": saw, "means": means, "try": advice})
 
 
 @dataclass(frozen=True, slots=True)

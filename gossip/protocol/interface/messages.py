@@ -31,6 +31,8 @@ BODY_BYTES_MAX = 1 << 20
 QUEUE_MESSAGES = 32
 CHUNKS_MAX = 100_000  # of a data set
 UNFROZEN_BYTES_MAX, FROZEN_SKETCH_BYTES_MAX, BUFFER_SKETCH_BYTES_MAX = 64, 17, 96  # in a status
+SCALES_BYTES_MAX = 8  # likewise
+SHORT_KEY_BYTES, IGNORED_MAX = 4, 6  # a status names so many ignored members, each by the beginning of its key
 PIECE_BYTES = 1 << 15  # of a chunk, in one payload: an exchange that waits behind it loses 26 ms at 10 mbit/s
 SHARED_BYTES_MAX = 16 << 20  # of the samples that a member shares
 SHARED_MAX = 224  # members that share samples
@@ -167,15 +169,34 @@ class Status:
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
     is_spent: bool = False  # its loop has made all the steps that it may, and waits for the final model
     has_slow_link: bool = False  # too slow for offers of the whole model (ending/final_averaging.py)
+    # Of members whose models are far from the others' (exchanging/ignored_members.py):
+    ignores: bytes = b""  # their short keys
+    disputes: bytes = b""  # that of its only peer, which it follows all the same
+    is_ignored: bool = False  # most of its own peers ignore it
+    scales: bytes = b""  # of a user's loop: its learning rate and its inputs, roughly (loop/scales.py)
+
+    @property
+    def ignored_names(self) -> list[str]:
+        """The first 8 hex digits of the keys of the members that it ignores."""
+        return self.ignores.hex(" ", -SHORT_KEY_BYTES).split()
+
+    def is_ignoring(self, key: bytes) -> bool:
+        """Whether it ignores the member with this key."""
+        return bool(self.ignores) and key[:SHORT_KEY_BYTES].hex() in self.ignored_names
 
     def __post_init__(self) -> None:
         _require(self.phase in _PHASES, "no such phase")
         _require(
             len(self.unfrozen) <= UNFROZEN_BYTES_MAX
             and len(self.frozen_sketch) <= FROZEN_SKETCH_BYTES_MAX
+            and len(self.scales) <= SCALES_BYTES_MAX
             and len(self.final_mean) <= START_DIGEST_BYTES
             and len(self.buffer_sketch) <= BUFFER_SKETCH_BYTES_MAX,
             "the description of a model is too long",
+        )
+        _require(
+            len(self.ignores) <= IGNORED_MAX * SHORT_KEY_BYTES and len(self.disputes) <= SHORT_KEY_BYTES,
+            "too many ignored members",
         )
         counts = (
             self.sequence,

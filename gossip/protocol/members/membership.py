@@ -145,7 +145,8 @@ class Membership:
         since: leave out members without a model whose state has not changed since then.
         """
         own = self.status
-        is_long = own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch
+        is_long = bool(own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch or own.scales)
+        is_long = is_long or any(member.status.ignores for member in self.members.values())
         count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
         news = (member for member in self.members.values() if member.since >= since or is_trained(member))
         others = sorted(news, key=lambda member: (member.state, member.key))

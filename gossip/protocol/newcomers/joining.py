@@ -291,7 +291,9 @@ class Joiner:
 
     def _may_give(self, peer: bytes) -> bool:
         record, member = self._donor_records.get(peer), self._membership.members.get(peer)
-        return member is not None and is_trained(member) and (record is None or not record.is_distrusted)
+        if member is None or member.status.is_ignored:
+            return False
+        return is_trained(member) and (record is None or not record.is_distrusted)
 
     def _knows_enough(self) -> bool:
         """Are there DONORS that may give us their state? Stops counting once it has found them."""

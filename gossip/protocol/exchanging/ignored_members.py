@@ -1,0 +1,118 @@
+"""Tells members and their users whom the defence ignores (mixing/outliers.py), and when to replace an ignored model.
+
+Each member names its outliers in its status. One that most of its peers name is *ignored*: it gives newcomers no model,
+and counts in no mean. Exchanges cannot repair a model that is too far away to be read, so it downloads the swarm's: at
+once, then from time to time, and before the run ends. If its fault is gone, it stays near and is followed again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+
+from gossip.protocol.interface.events import Effect, Emit, StepsDone
+from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Status
+from gossip.protocol.members.membership import Membership, is_trained
+
+CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
+DOWNLOAD_EVERY = 0.2  # of the run: each download takes some of the healthy members' upload
+PARTNER_WEIGHT = 0.2  # of an outlier in the choice of partners: its own offers show when it is near again
+
+
+class IgnoredMembers:
+    """keys: of the peers that we ignore. is_ignored: most of our peers ignore us."""
+
+    def __init__(self, membership: Membership) -> None:
+        self.keys: tuple[bytes, ...] = ()
+        self.is_ignored = False
+        self._membership = membership
+        self._named = b"", b""  # `ignores` and `disputes` in our status
+        self._has_warned_of_dispute = False
+        self._downloaded_at = -math.inf  # the run's progress
+
+    def on_steps(self, done: StepsDone, linked: Collection[bytes]) -> list[Effect]:
+        """Publish the trainer's verdicts, and read those of the linked members."""
+        members, own = self._membership.members, self._membership.key
+        peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
+        effects = self._on_outliers(done.ignored) + self._on_votes(peers.values())
+        disputed = [key for key in peers if key in done.disputed or peers[key].disputes == own[:SHORT_KEY_BYTES]]
+        if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
+            self._has_warned_of_dispute = True
+            effects.append(_dispute(disputed[0]))
+        named = _short_keys(filter(self._membership.is_alive, self.keys)), _short_keys(done.disputed)
+        if not effects and named == self._named:
+            return []
+        self._named = named
+        self._membership.set_status(ignores=named[0], disputes=named[1], is_ignored=self.is_ignored)
+        return effects + self._membership.tell_now(linked)
+
+    def begins_download(self, progress: float, is_run_over: bool) -> bool:
+        """Decide whether to replace our model by the swarm's now. progress: of the run, 0 to 1."""
+        is_due = self._downloaded_at < math.inf if is_run_over else progress >= self._downloaded_at + DOWNLOAD_EVERY
+        if not (self.is_ignored and is_due):
+            return False
+        self._downloaded_at = math.inf if is_run_over else progress
+        return True
+
+    def weight_of(self, peer: bytes) -> float:
+        """How often it should be chosen as a partner, compared with others."""
+        return PARTNER_WEIGHT if peer in self.keys else 1.0
+
+    def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:
+        previous, self.keys = self.keys, keys
+        effects: list[Effect] = [_outlier(key) for key in keys if key not in previous]
+        return effects + [Emit("accepted_again", {"peer": _name(key)}) for key in previous if key not in keys]
+
+    def _on_votes(self, peers: Collection[Status]) -> list[Effect]:
+        own = self._membership.key
+        if not self.is_ignored and is_outvoted(own, peers):
+            self.is_ignored = True
+            return [_ignored_by_others(own)]
+        if self.is_ignored and peers and 2 * _votes_against(own, peers) < len(peers):
+            self.is_ignored = False
+            return [Emit("accepted_again", {})]
+        return []
+
+
+def is_outvoted(key: bytes, others: Collection[Status]) -> bool:
+    """Whether most of these other members ignore this one, and at least two."""
+    return _votes_against(key, others) > max(1, len(others) // 2)
+
+
+def _votes_against(key: bytes, others: Collection[Status]) -> int:
+    return sum(status.is_ignoring(key) for status in others)
+
+
+def _name(key: bytes) -> str:
+    return key[:SHORT_KEY_BYTES].hex()
+
+
+def _short_keys(keys: Iterable[bytes]) -> bytes:
+    return b"".join(key[:SHORT_KEY_BYTES] for key in keys)[: IGNORED_MAX * SHORT_KEY_BYTES]
+
+
+def _outlier(key: bytes) -> Emit:
+    return Emit.finding(
+        "ignored member",
+        f"the model of member {_name(key)} is far from the others'",
+        "its updates are ignored until it is near again",
+        f"ask its user to check for {CAUSES}",
+    )
+
+
+def _ignored_by_others(own: bytes) -> Emit:
+    return Emit.finding(
+        "ignored by the others",
+        f"the other members ignore this one ({_name(own)}), because its model is far from theirs",
+        "its data do not reach the common model, which replaces its own from time to time",
+        f"check for {CAUSES}. Once that is fixed, it is accepted again",
+    )
+
+
+def _dispute(key: bytes) -> Emit:
+    return Emit.finding(
+        "members far apart",
+        f"this model and that of member {_name(key)} are much further apart than training explains",
+        "two members cannot outvote each other, so they keep averaging, which may spoil both models",
+        f"check both for {CAUSES}",
+    )

@@ -1,0 +1,105 @@
+"""Which peers a member without common samples ignores, and which models a mean leaves out."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gossip.mixing.config import PEERS_MAX, TrustConfig
+from gossip.mixing.outliers import Distance, Outliers, unrelated_models
+
+CONFIG = TrustConfig()
+HEALTHY, OTHER = b"healthy", b"other"
+
+
+def accepts(outliers: Outliers, key: bytes, distance: float, norm: float = 1e3, is_training: bool = True) -> bool:
+    return outliers.accepts(key, Distance(distance), lambda: norm, is_training)
+
+
+def rounds(outliers: Outliers, healthy: float, other: float, count: int = 30, norm: float = 1e3) -> list[bool]:
+    """Two peers take turns. Returns the verdicts on the other one."""
+    verdicts = []
+    for _ in range(count):
+        assert accepts(outliers, HEALTHY, healthy, norm)
+        verdicts.append(accepts(outliers, OTHER, other, norm))
+    return verdicts
+
+
+@pytest.fixture
+def outliers() -> Outliers:
+    return Outliers(CONFIG)
+
+
+def test_distant_peer_is_ignored_at_once_and_named_later(outliers: Outliers) -> None:
+    assert not any(rounds(outliers, 1, 50, CONFIG.report_from - 1)) and not outliers.ignored
+    assert not any(rounds(outliers, 1, 50, 1)) and outliers.ignored == (OTHER,)
+
+
+def test_named_peer_is_accepted_only_after_it_has_stayed_near(outliers: Outliers) -> None:
+    rounds(outliers, 1, 50)
+    verdicts = rounds(outliers, 1, 1)
+    assert not any(verdicts[: CONFIG.report_from // 2]) and verdicts[-1] and not outliers.ignored
+
+
+@pytest.mark.parametrize(("norm", "is_accepted"), [(8, True), (3, False)])
+def test_peer_at_four_times_the_median_is_ignored_only_if_unrelated(
+    outliers: Outliers, norm: float, is_accepted: bool
+) -> None:
+    """The only holder of a class can be that far, and so can random weights."""
+    assert set(rounds(outliers, 1, 4, norm=norm)) == {is_accepted}
+
+
+def test_newcomer_to_a_converged_swarm_is_accepted(outliers: Outliers) -> None:
+    rounds(outliers, 1, 1)
+    rounds(outliers, 0.001, 0.001)
+    assert accepts(outliers, b"newcomer", 1)
+
+
+def test_rounding_error_of_a_download_makes_no_outlier(outliers: Outliers) -> None:
+    assert all(rounds(outliers, 1e-4, 7e-3, norm=1))
+
+
+@pytest.mark.parametrize(("steps", "is_accepted"), [(10, False), (1000, True)])
+def test_much_faster_peer_may_be_further(outliers: Outliers, steps: int, is_accepted: bool) -> None:
+    outliers.on_steps(HEALTHY, 10, 10)
+    outliers.on_steps(OTHER, steps, 10)
+    assert rounds(outliers, 1, 30, 1) == [is_accepted]
+
+
+def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers) -> None:
+    rounds(outliers, 1, 50)
+    assert not any(accepts(outliers, OTHER, 50) for _ in range(5 * CONFIG.horizon))
+    assert not accepts(outliers, OTHER, 1, is_training=False)
+
+
+def test_unreadable_answers_do_not_clear_an_outlier(outliers: Outliers) -> None:
+    rounds(outliers, 1, 50)
+    assert not any(outliers.accepts(OTHER, Distance(0.0, 1.0, 2.0), lambda: 1e3, True) for _ in range(50))
+
+
+def test_member_that_is_far_from_all_follows_them(outliers: Outliers) -> None:
+    rounds(outliers, 1, 1)
+    accepts(outliers, OTHER, 100)
+    assert all(rounds(outliers, 100, 100)) and not outliers.ignored
+
+
+def test_only_peer_is_disputed_and_then_followed(outliers: Outliers) -> None:
+    outliers.on_own_drift(1)
+    verdicts = [accepts(outliers, OTHER, 100) for _ in range(30)]
+    assert not verdicts[0] and verdicts[-1]
+    assert (outliers.disputed, outliers.ignored) == ((OTHER,), ())
+
+
+def test_new_keys_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:
+    for number in range(2 * PEERS_MAX):
+        assert all(accepts(outliers, bytes([key]), 1) for key in range(7))
+        assert not accepts(outliers, number.to_bytes(4), 50)
+    assert len(outliers._peers) == PEERS_MAX
+
+
+def test_mean_leaves_out_an_unrelated_model_but_not_one_that_has_learnt_more() -> None:
+    common, noise, unrelated = np.random.default_rng(1).standard_normal((3, 1000), np.float32)
+    models = {b"a": common, b"b": common}
+    assert unrelated_models(models | {b"c": unrelated}, CONFIG, 1.0) == [b"c"]
+    assert not unrelated_models(models | {b"c": common + noise / 2}, CONFIG, 1.0)
+    assert not unrelated_models({b"a": common, b"c": unrelated}, CONFIG, 1.0)
