@@ -166,7 +166,7 @@ class Outliers:
 
     def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
         peer, strikes_max = self._peers[key], self._config.report_from
-        forgiven = 2 if peer.is_reported else 1  # exchanges with a reported peer are rarer
+        forgiven = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
         peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - forgiven)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
         self.disputed = (key,) if peer.is_reported and not has_majority else ()

@@ -37,7 +37,7 @@ class ExchangePolicy:
         """statistics: where x has running statistics."""
         self.config, self.layout, self._rule = config, layout, config.rule
         self.trust = Trust(config.trust, statistics)
-        self.outliers, self._low_rank_outliers = Outliers(config.trust), Outliers(config.trust)
+        self.forget_distances()
         # Low-rank updates have other lengths and effects than those of blocks, so they are compared among themselves.
         self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
         self.rule_state = self._rule.init(layout)
@@ -84,6 +84,10 @@ class ExchangePolicy:
     def judges_by_distance(self) -> bool:
         """Whether `is_near` decides about updates, for lack of common samples. Otherwise `share_of` does."""
         return self.config.trust.enabled and not self._has_samples
+
+    def forget_distances(self) -> None:
+        """Judge all peers anew, as after a download: the distances so far were from another model."""
+        self.outliers, self._low_rank_outliers = Outliers(self.config.trust), Outliers(self.config.trust)
 
     def is_near(self, peer: bytes, distance: Distance | None, own_norm: Callable[[], float]) -> bool:
         """Whether an update may stay: see `Outliers.accepts`."""
@@ -182,7 +186,7 @@ class ExchangePolicy:
         self.trust.judge_by(loss, gradient)
         self._low_rank_trust.judge_by(loss, gradient)
         self._has_samples = True
-        self.outliers = Outliers(self.config.trust)  # its verdicts would never be revised
+        self.forget_distances()  # or the verdicts so far would never be revised
 
     def on_gradient(self, gradient: Vector, loss: float) -> None:
         """See `Trust.on_gradient`."""

@@ -409,10 +409,7 @@ class Node:
     def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
         """Returns a random able peer, or `only` if that one is able."""
         able = [peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)]
-        return self.partners.choose(able, self.exchanges.open_partners(), self._weight_of)
-
-    def _weight_of(self, peer: bytes) -> float:
-        return self.pacing.weight_of(peer) * self.life.ignored.weight_of(peer)
+        return self.partners.choose(able, self.exchanges.open_partners(), self.pacing.weight_of)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pace, pacing = self.pacing.decision, self.pacing

@@ -183,6 +183,7 @@ class ModelTransfer:
                 is_near = np.square(ours - values).mean(1) < 2 * np.square(noise)  # that distance has the noise once
                 values[is_near] = ours[is_near]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
+        self.replica.policy.forget_distances()
         self.drop()
 
     def drop(self) -> None:

@@ -486,8 +486,8 @@ def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None
     i, j = pair(new_store, 3, movement=1e-4)
     with_near_peers(j)
     j.replica.has_statistics[0] = True
-    i.rows[0] += np.random.default_rng(0).choice(np.float32([-0.1, 0.1]), BLOCK)
-    i.ranges[0] = 0.8
+    i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
+    i.ranges[0] = j.ranges[0] = 0.8
     done = i.exchange_with(j).responder
     assert done.is_followed and done.displacement_rms > 0.01
 

@@ -16,7 +16,6 @@ from gossip.protocol.members.membership import Membership, is_trained
 
 CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
 DOWNLOAD_EVERY = 0.2  # of the run: each download takes some of the healthy members' upload
-PARTNER_WEIGHT = 0.2  # of an outlier in the choice of partners: its own offers show when it is near again
 
 
 class IgnoredMembers:
@@ -34,7 +33,9 @@ class IgnoredMembers:
         """Publish the trainer's verdicts, and read those of the linked members."""
         members, own = self._membership.members, self._membership.key
         peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
-        effects = self._on_outliers(done.ignored) + self._on_votes(peers.values())
+        effects = self._on_votes(peers.values())
+        if not self.is_ignored:  # else all others look far away
+            effects += self._on_outliers(done.ignored)
         disputed = [key for key in peers if key in done.disputed or peers[key].disputes == own[:SHORT_KEY_BYTES]]
         if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
             self._has_warned_of_dispute = True
@@ -53,10 +54,6 @@ class IgnoredMembers:
             return False
         self._downloaded_at = math.inf if is_run_over else progress
         return True
-
-    def weight_of(self, peer: bytes) -> float:
-        """How often it should be chosen as a partner, compared with others."""
-        return PARTNER_WEIGHT if peer in self.keys else 1.0
 
     def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:
         previous, self.keys = self.keys, keys
