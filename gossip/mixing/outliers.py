@@ -30,6 +30,7 @@ from gossip.mixing.config import PEERS_MAX, TrustConfig
 
 MAJORITY_FROM = 3  # members
 ROUNDING_SHARE = 0.01  # of the norm: a download in 8 bits leaves a newcomer almost that far away
+DRIFT_RATIO = 2  # of the distance between two equal members to their drift
 USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
 RARITY_MAX = 4  # of exchanges, for the limits: a wrong learning rate must stand out on any link and any machine
 
@@ -130,8 +131,8 @@ class Outliers:
         allowance = self._allowance(peer, others)
         is_far = usual > 0.0 and current > config.outlier_ratio * allowance * max(self.peak, usual)
         is_far = is_far and current > ROUNDING_SHARE * own_norm()
-        if others and not is_far:
-            is_far = current > max(config.unrelated_ratio, allowance) * usual and current > own_norm()
+        if others and not is_far and (is_training or peer.strikes >= config.known_from):
+            is_far = current > max(config.unrelated_ratio, allowance) * usual and latest > own_norm()
         if not is_training:
             return not (is_far and others)
 
@@ -146,6 +147,8 @@ class Outliers:
         """How many times further than others this peer may be without a fault; at least 1."""
         speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(each.speed for each in others)]))
         rarity = min(RARITY_MAX, max(1 / speed, self.period / USUAL_PERIOD))
+        if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
+            return DRIFT_RATIO * max(speed, 1 / speed, rarity)
         return math.sqrt(max(speed, rarity))
 
     def _peer(self, key: bytes) -> _Peer:

@@ -28,6 +28,7 @@ from gossip.rule.candidates import Candidates
 AGE_SCORE = np.float32(1e-30)
 # Weights of the newest distance in the one that the rule sees. Too high a rate does its harm within a few exchanges.
 DISTANCE_RISE, DISTANCE_FALL = 0.5, 0.1
+OPPOSED_COSINE = -0.5  # of two projections; those of a newcomer with new classes are often below 0
 
 
 class ExchangePolicy:
@@ -97,7 +98,9 @@ class ExchangePolicy:
         """Whether to average these projections of both models, as far as their distance decides that."""
         if not self.judges_by_distance or not (distance := rms(theirs - ours)):
             return True
-        return self._low_rank_outliers.accepts(peer, Distance(distance), lambda: rms(ours), not self._is_paused)
+        is_near = self._low_rank_outliers.accepts(peer, Distance(distance), lambda: rms(ours), not self._is_paused)
+        # Unusual data show most in these directions. So only projections that point against ours are ever dropped.
+        return is_near or float(np.mean(theirs * ours)) > OPPOSED_COSINE * rms(theirs) * rms(ours)
 
     def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
         """See `Outliers.on_steps`."""
