@@ -13,6 +13,7 @@ from gossip.net import packet_filter, tcp
 from gossip.net.accepting import Acceptor
 from gossip.net.admission import ANYBODY, Admission
 from gossip.net.sockets import LinkContext
+from gossip.platforms.forks import close_in_forks
 from gossip.protocol.interface.wire_events import FramesDropped, WireEvent
 from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 
@@ -40,6 +41,14 @@ class Listener(Acceptor):
         except BaseException:  # a socket left open would keep the context from terminating
             self.close(0)
             raise
+        close_in_forks(self)
+
+    def descriptor(self) -> int:
+        """The listening socket's; -1 once libzmq has closed it."""
+        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
+            if ours.getsockname()[1:2] == (self.port,):
+                return self._listening_fd
+        return -1
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
         if (closed := self._context.guard.closed(now)) != self._ignored:

@@ -10,6 +10,7 @@ import contextlib
 import socket
 
 from gossip.net import tcp
+from gossip.platforms.forks import close_in_forks
 
 
 class SourcePort:
@@ -18,6 +19,11 @@ class SourcePort:
     def __init__(self) -> None:
         self._held = _hold(socket.AF_INET6) or _hold(socket.AF_INET)
         self.port: int = self._held.getsockname()[1] if self._held else 0
+        close_in_forks(self)
+
+    def descriptor(self) -> int:
+        """The one that holds the port; -1 after `close`."""
+        return -1 if self._held is None else self._held.fileno()
 
     def for_dial(self, number: str) -> int:
         """The port to dial IP:PORT from; 0 for any, where no router can lie between."""

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from gossip.errors import NetworkError
 from gossip.net.ledger import HEARTBEAT_BYTES
+from gossip.platforms.forks import close_in_forks
 from gossip.platforms.network import bytes_received, end_zmq_connection
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
@@ -164,6 +165,12 @@ class Inflow:
         self._unread = 0.0  # bytes at the last check, less those read since
         self._at, self._received = now, 0
         self._check_at = now
+        close_in_forks(self)
+
+    def descriptor(self) -> int:
+        """The connection's; -1 once libzmq has closed it."""
+        known = self.connection
+        return known.fd if known is not None and connection_of(known.fd) == known else -1
 
     def on_message(self, wire_bytes: int) -> None:
         self._unread -= wire_bytes

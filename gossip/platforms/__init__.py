@@ -3,6 +3,7 @@
 files.py        opening, replacing and protecting files; names and long paths
 folders.py      where caches, settings and state are kept
 locks.py        locks on files
+forks.py        descriptors that forked processes must not keep
 processes.py    starting a process, identifying it, and asking it to stop
 signals.py      receiving such requests, Ctrl-C, and the closing of the terminal
 child_guard.py  commands that must not outlive us

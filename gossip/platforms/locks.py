@@ -16,6 +16,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from gossip.platforms.forks import close_in_forks
+
 if sys.platform == "win32":
     from gossip.platforms import windows
 else:
@@ -25,7 +27,7 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 class Lock:
-    """A lock that is held until `release`."""
+    """A lock that is held until `release`. Forked processes do not inherit it."""
 
     def __init__(self, fd: int, *, wait: bool = False) -> None:
         """Take the lock. Raises BlockingIOError where another process has it, and OSError.
@@ -42,11 +44,17 @@ class Lock:
         except OSError:
             self.release()
             raise
+        close_in_forks(self)
+
+    def descriptor(self) -> int:
+        """The one that holds the lock; -1 after `release`."""
+        return self._fd if self._name is None else self._name.fileno()
 
     def release(self) -> None:
         if self._name is not None:
             self._name.close()
-        os.close(self._fd)
+        fd, self._fd = self._fd, -1
+        os.close(fd)
 
 
 def is_locked(fd: int) -> bool:

@@ -1,0 +1,43 @@
+"""Keeps a node's sockets and locks out of forked processes, such as the workers of PyTorch's DataLoader.
+
+Close-on-exec does not help, since these never call exec. A worker that outlived the node would keep its port bound, its
+links open and its run folder locked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import weakref
+from typing import Protocol
+
+
+class Owner(Protocol):
+    """An object with a descriptor."""
+
+    def descriptor(self) -> int:
+        """Its open descriptor, or -1."""
+
+
+_owners: weakref.WeakSet[Owner] = weakref.WeakSet()
+
+
+def close_in_forks(owner: Owner) -> None:
+    """Have every forked process give up this owner's descriptor. Does not keep the owner alive."""
+    _owners.add(owner)
+
+
+def _after_fork() -> None:
+    """The null device takes each descriptor's place, because inherited objects may still close that number."""
+    for owner in list(_owners):
+        if (fd := owner.descriptor()) >= 0:
+            with contextlib.suppress(OSError):
+                null = os.open(os.devnull, os.O_RDWR)
+                os.dup2(null, fd, inheritable=False)
+                os.close(null)
+    _owners.clear()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_after_fork)
