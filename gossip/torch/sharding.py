@@ -6,8 +6,9 @@ schedule by the loader's length. So the loader stays, and only its sampler leave
 
 from __future__ import annotations
 
+import itertools
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch.utils.data import (
@@ -21,6 +22,8 @@ from torch.utils.data import (
 )
 
 from gossip.torch.sampler import SwarmSampler
+
+REPEATED_WITHIN = 64  # batches after which a repetition still belongs to the first; those of other ranks lie between
 
 
 class MembersShare(Sampler[int]):
@@ -44,9 +47,7 @@ class MembersShare(Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         wanted, given, owns = len(self), 0, self._shard.owns
         while given < wanted:
-            if hasattr(self.whole, "set_epoch"):  # by which it shuffles: else each pass would have the same order
-                self.whole.set_epoch(self._passes)
-            self._passes += 1
+            self._begin_pass()
             before = given
             for index in self.whole:  # to its end, where it may draw from the user's generator
                 if given < wanted and owns(index):
@@ -55,6 +56,47 @@ class MembersShare(Sampler[int]):
             if given == before:
                 yield from self.whole
                 return
+
+    def _begin_pass(self) -> None:
+        if hasattr(self.whole, "set_epoch"):  # by which it shuffles: else each pass would have the same order
+            self.whole.set_epoch(self._passes)
+        self._passes += 1
+
+
+class BatchShare(MembersShare):
+    """This member's batches of a sampler whose order may matter: it repeats prompts, or groups by length or class."""
+
+    def __init__(self, whole: Any, shard: SwarmSampler, batch_size: int) -> None:
+        super().__init__(whole, shard)
+        self._batch_size = batch_size
+
+    def __iter__(self) -> Iterator[int]:
+        length, size = len(self), self._batch_size
+        left = full = length - length % size
+        while True:
+            self._begin_pass()
+            order = list(itertools.islice(self.whole, length + 1))[:length]
+            before = left
+            for number, group in enumerate(_batch_groups(order[:full], size)):
+                if left and self._shard.owns(number):
+                    yield from group[:left]
+                    left -= min(left, len(group))
+            if left in (0, before):  # a short batch comes last, where it shifts no other
+                yield from order[:left] + order[full:]
+                return
+
+
+def _batch_groups(order: Sequence[int], size: int) -> Iterator[Sequence[int]]:
+    """Split indices between batches, but not between the repetitions of a batch or of an index."""
+    batches = [tuple(order[start : start + size]) for start in range(0, len(order), size)]
+    first = last = 0
+    for number, batch in enumerate(batches):
+        following = batches[number + 1 : number + 1 + REPEATED_WITHIN]
+        if batch in following:
+            last = max(last, number + 1 + following.index(batch))
+        if number >= last and not (following and following[0][0] == batch[-1]):
+            yield order[first * size : (number + 1) * size]
+            first = number + 1
 
 
 def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callable[[], None]:
@@ -74,7 +116,10 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
         )
         return lambda: None
     before = batches.sampler
-    batches.sampler = MembersShare(before, sampler(dataset))
+    if getattr(before.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):  # they draw single samples
+        batches.sampler = MembersShare(before, sampler(dataset))
+    else:
+        batches.sampler = BatchShare(before, sampler(dataset), batches.batch_size)
     return lambda: setattr(batches, "sampler", before)
 
 
