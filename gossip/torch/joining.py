@@ -16,7 +16,7 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore, listed
-from gossip.torch.ranks import Ranks
+from gossip.torch.ranks import Ranks, process_group_of
 from gossip.torch.swarm import CountedByCaller, Swarm
 
 
@@ -96,9 +96,10 @@ def join(
         given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
         return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank, private_steps=private_steps)
 
-    if isinstance(model, DistributedDataParallel | AmongRanks) and distributed.get_world_size(model.process_group) > 1:
+    group = model.process_group if isinstance(model, AmongRanks) else process_group_of(model)
+    if group is not None and distributed.get_world_size(group) > 1:
         ranks: Any = Ranks(
-            model.process_group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule
+            group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule
         )
         return ranks
     return member()

@@ -6,7 +6,9 @@ whatever a loop may ask its swarm for. So all of them end their loops after the 
 
 from __future__ import annotations
 
+import gc
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import contextmanager, nullcontext
 from types import TracebackType
@@ -14,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
@@ -22,13 +25,30 @@ from gossip.rule import Rule
 from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import OneOrMore
 from gossip.torch.parameters import user_model
+from gossip.torch.rendezvous import Rendezvous
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.swarm import Swarm, hook_steps
 
 PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks would take silence for a crash
+# How long the first rank waits in `mean` for the others, which may never call it; and after they did not.
+JOINT_MEAN_S, JOINT_MEAN_AGAIN_S = 10.0, 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 SHARED = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
 RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid")
+
+
+def process_group_of(model: nn.Module) -> Any:
+    """The group of the DistributedDataParallel that trains some of this model, wherever that is; None without one."""
+    if not (distributed.is_available() and distributed.is_initialized()):
+        return None
+    kinds = [DistributedDataParallel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    own = {each for each in model.parameters() if each.requires_grad}
+    for each in (*model.modules(), *gc.get_referrers(*kinds)):  # a module does not know what wraps it
+        if type(each) in kinds and hasattr(each, "reducer") and not own.isdisjoint(each.parameters()):
+            return each.process_group
+    return None
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:
@@ -67,6 +87,8 @@ class Ranks:
         self._member: Swarm | None = None
         self._steps, self._shared_at = 0, time.perf_counter()
         self.is_first = self._rank == 0  # the rank that exchanges
+        self._rendezvous, self._joint_mean_s = Rendezvous(group), JOINT_MEAN_S
+        self._rendezvous.expect_all("join")
         self._share(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
         self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
@@ -74,6 +96,7 @@ class Ranks:
     def step(self) -> None:
         """The optimizer has made a step, on all ranks. Raises GossipError on all of them."""
         self._steps += 1
+        self._rendezvous.on_step()
         if self._member is not None:
             self._member.count()
         while (self._steps >= self._period or self.is_paused) and not self.is_over:
@@ -89,7 +112,19 @@ class Ranks:
 
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
-        """As of any member. All ranks call it, and wait for the first one."""
+        """As of any member. Either all ranks call it, or only the first one."""
+        is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_s)
+        self._joint_mean_s = JOINT_MEAN_S if is_joint else JOINT_MEAN_AGAIN_S
+        if not is_joint:
+            if not self.is_first:
+                warnings.warn(
+                    "the first rank has entered swarm.mean() without the other ranks, so this one holds the member's "
+                    "own model; call torch.distributed.barrier() before it",
+                    stacklevel=3,
+                )
+            with nullcontext(1) if self._member is None else self._member.mean(within_s) as models:
+                yield models
+            return
         with nullcontext(0) if self._member is None else self._member.mean(within_s) as own:
             models, layout = self._from_first((own, self._new_layout()))
             self._share_tensors(layout)
@@ -112,6 +147,7 @@ class Ranks:
     ) -> None:
         self._hooks.close()
         if kind is None:
+            self._rendezvous.expect_all("the end of the `with` block")
             self._share(lambda member: member.__exit__(None, None, None))
         elif self._member is not None:
             self._member.__exit__(kind, error, trace)

@@ -1,0 +1,68 @@
+"""Finds out whether all ranks have made a call, without a collective operation.
+
+A collective that only some ranks enter hangs, or is paired with another one. So ranks count themselves in the key-value
+store of torch.distributed first.
+"""
+
+from __future__ import annotations
+
+import time
+import warnings
+from collections import Counter
+from typing import Any
+
+from torch import distributed
+
+WARN_AFTER_S = 20.0
+POLL_S = 0.005
+
+_joins: Counter[tuple[int, ...]] = Counter()  # of this process, by the ranks of their group
+
+
+class Rendezvous:
+    """Each rank of a process group makes one when it joins. Calls match if they follow the same step."""
+
+    def __init__(self, group: Any) -> None:
+        ranks = tuple(distributed.get_process_group_ranks(group))
+        _joins[ranks] += 1
+        store = distributed.distributed_c10d._get_default_store()
+        self._store = distributed.PrefixStore(f"gossip {ranks} {_joins[ranks]}", store)
+        self._size, self._is_first = len(ranks), distributed.get_rank(group) == 0
+        self._steps = 0
+        self._calls: Counter[str] = Counter()  # since the last step
+
+    def on_step(self) -> None:
+        """Count a step of all ranks."""
+        self._steps += 1
+        self._calls.clear()
+
+    def expect_all(self, call: str) -> str:
+        """Wait for the other ranks, and warn if they do not come soon. Returns the call's key in the store."""
+        if not self._have_all_come(key := self._arrive(call), WARN_AFTER_S):
+            warnings.warn(
+                f"rank {distributed.get_rank()} has waited {WARN_AFTER_S:g} s in {call} for the other ranks, and "
+                "keeps waiting; all ranks must get there after the same step",
+                stacklevel=4,
+            )
+        return key
+
+    def is_joint(self, call: str, timeout_s: float) -> bool:
+        """Whether all ranks make this call within the first one's timeout. All that do get the same answer."""
+        if not self._is_first:
+            return bool(self._store.get(f"{self.expect_all(call)} is joint") == b"True")
+        is_joint = self._have_all_come(key := self._arrive(call), timeout_s)
+        self._store.set(f"{key} is joint", str(is_joint))
+        return is_joint
+
+    def _arrive(self, call: str) -> str:
+        self._calls[call] += 1
+        self._store.add(key := f"{call} {self._steps} {self._calls[call]}", 1)
+        return key
+
+    def _have_all_come(self, key: str, timeout_s: float) -> bool:
+        deadline = time.perf_counter() + timeout_s
+        while self._store.add(key, 0) < self._size:
+            if time.perf_counter() > deadline:
+                return False
+            time.sleep(POLL_S)
+        return True
