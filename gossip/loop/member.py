@@ -84,13 +84,18 @@ class LoopMember:
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
         warm_up()
         self._experiment, lock = loop_experiment(model, steps, name, scaling, **machine), None
+        loaded, options = options.progress, replace(options, progress=None)
         if options.past is None:
             found = member_before(options, self._experiment, lambda names: model.remade(names, 0) is not None)
             if found is not None:
                 past, lock = found
                 if before is not None and before.node_key == past.node_key:
                     past = before  # with the notes that belong to the model as it is
-                options = replace(options, past=past)
+                options = replace(options, past=past if loaded is None else loaded.given_to(past))
+            elif loaded is not None and before is None and not (options.ticket or options.fresh):
+                options = replace(options, progress=loaded.for_new_swarm(self._experiment))
+                if options.progress is not None:
+                    options.on_notice("a new swarm continues from the checkpoint's progress; fresh=True starts at 0")
         self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
         self._next_loss_at = 0.0
         self._process, self._thread = os.getpid(), threading.get_ident()
@@ -189,7 +194,7 @@ class LoopMember:
     def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
         described = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model, self._options = model, options
-        steps = options.past.steps if options.past else 0
+        steps = saved.steps if (saved := options.past or options.progress) else 0
         self._trainer = LoopTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
         self._trainer.policy.restore(options.past.policy if options.past else {})

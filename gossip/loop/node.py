@@ -28,7 +28,7 @@ from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
-from gossip.loop.saved_member import SavedMember
+from gossip.loop.saved_member import SavedMember, SavedProgress
 from gossip.loop.trainer import LoopTrainer
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
@@ -63,6 +63,7 @@ class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # be this member again
+    progress: SavedProgress | None = None  # of the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
 
 
@@ -413,7 +414,7 @@ class BackgroundNode:
 
     def _resumed(self, ledger: Ledger) -> dict[str, Any]:
         """The settings with which a member that comes back continues its counts; none for a new member."""
-        saved = self._options.past
+        saved = self._options.past or self._options.progress
         if saved is None:
             return {}
         steps, notes = saved.steps, saved.notes

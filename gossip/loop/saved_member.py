@@ -5,6 +5,7 @@ It holds secret keys, so only the file's owner may read it. The model and the op
 
 from __future__ import annotations
 
+import warnings
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,9 +17,12 @@ from gossip.mixing.policy import ExchangePolicy
 from gossip.observe import write_atomically
 from gossip.rule import Layout
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
+from gossip.spec import Experiment, from_canonical
 from gossip.util.text import decode
 
 FORMAT = 1
+
+Mask = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")]  # of frozen_part.py
 
 
 class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +38,7 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
     folder: str  # of the run
     port: int = 0  # that others dial
     policy: dict[str, Any] = {}  # from ExchangePolicy.state
-    unfrozen: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")] = "0"  # the mask of frozen_part.py
+    unfrozen: Mask = "0"
 
     def write(self, path: Path) -> None:
         """Raises OSError."""
@@ -46,6 +50,53 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
         if found is None or found.key != self.swarm.key:
             return None
         return msgspec.structs.replace(found, incarnation=max(found.incarnation, self.swarm.incarnation))
+
+
+class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a SavedMember that belongs to its model. It has no secrets, since people publish checkpoints."""
+
+    swarm_id: str
+    total_steps: int  # that the swarm was begun with
+    steps: int
+    notes: dict[str, Any]
+    unfrozen: Mask = "0"
+
+    @classmethod
+    def of(cls, member: SavedMember) -> SavedProgress:
+        """This member's progress."""
+        return cls(
+            swarm_id=member.swarm.swarm_id,
+            total_steps=from_canonical(member.experiment.encode()).train.samples,
+            steps=member.steps,
+            notes={name: value for name, value in member.notes.items() if name != "vouched"},
+            unfrozen=member.unfrozen,
+        )
+
+    @classmethod
+    def from_text(cls, text: str) -> SavedProgress | None:
+        """Parse what `text` has returned. Warns and returns None if it is damaged."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except (TypeError, ValueError) as error:
+            warnings.warn(f"the swarm's progress in this checkpoint is damaged ({error}), and is ignored", stacklevel=2)
+            return None
+
+    def text(self) -> str:
+        """As JSON."""
+        return msgspec.json.encode(self).decode()
+
+    def given_to(self, member: SavedMember) -> SavedMember:
+        """A run folder's member with this progress; unchanged if it is of another swarm."""
+        if member.swarm.swarm_id != self.swarm_id:
+            return member
+        unfrozen = f"{int(member.unfrozen, 16) | int(self.unfrozen, 16):x}"
+        return msgspec.structs.replace(member, steps=self.steps, notes=self.notes, unfrozen=unfrozen)
+
+    def for_new_swarm(self, experiment: Experiment) -> SavedProgress | None:
+        """This progress without the old swarm's owner and members; None for a run of another length."""
+        if experiment.train.samples != self.total_steps:
+            return None
+        return msgspec.structs.replace(self, notes=self.notes | {"commands": {}, "company": 0})
 
 
 def read_saved_member(path: Path) -> SavedMember:

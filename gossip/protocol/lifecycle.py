@@ -59,7 +59,8 @@ class Lifecycle:
             has_own = settings.resumed is not None and settings.resumed.has_state
             self.source = Source.UNDECIDED if has_own else Source.SWARM
         self.joiner = self._new_joiner()
-        self.resuming = Resuming(self.progress)
+        # People restart their loops one by one, from checkpoints of any age.
+        self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)

@@ -7,7 +7,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Sequence, Sized
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -25,6 +25,7 @@ from gossip.torch.parameters import user_model
 from gossip.torch.privacy import Privacy
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
+from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
 
 BUFFERS_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
@@ -119,6 +120,7 @@ class Swarm(LoopMember):
         # Donors would learn of a private loss by which of them are trusted.
         judge = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
         own = user_model(model, optimizers, judge, shared_buffers, options.rule)
+        self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
@@ -130,6 +132,7 @@ class Swarm(LoopMember):
             controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(watching)
+            self._hooks.enter_context(save_progress(optimizers[0], self.saved))
             on_failure.pop_all()
         _joined.add(model)
 
@@ -181,3 +184,4 @@ class Swarm(LoopMember):
             super().__exit__(kind, error, trace)
             if self.left_as is not None:
                 _left[self.model] = self.left_as
+                keep_progress(self._optimizers[0], self.left_as)

@@ -45,7 +45,9 @@ class Source(enum.Enum):
 class Resuming:
     """Call `choose` until it has decided; then, if we keep our own state, `is_overtaken` after every message."""
 
-    def __init__(self, progress: RunProgress) -> None:
+    def __init__(self, progress: RunProgress, waits_for_report: bool = False) -> None:
+        """waits_for_report: compare with the first member that reports, however long this node has trained alone."""
+        self._waits_for_report = waits_for_report
         self._progress = progress
         self._waits_for: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
         # The swarm's clock in the checkpoint, in samples and seconds. As a share of the run it would be wrong if the
@@ -81,12 +83,14 @@ class Resuming:
         if told is None and self._waits_for and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
+        self._waits_for_report &= told is None
         return Source.SWARM if told is not None and self._is_far(told, self._saved_at) else Source.OWN
 
     def is_overtaken(self, reading: tuple[float, float]) -> bool:
         """Is the swarm far ahead after all? reading: our clock before the last message, which may have moved it."""
-        self.is_open = self.is_open and not self._is_far(reading, self._saved_at)
+        self.is_open = self.is_open and (self._waits_for_report or not self._is_far(reading, self._saved_at))
         told = self._progress.clock.told() if self.is_open else None
+        self._waits_for_report &= told is None
         return told is not None and self._is_far(told, reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
@@ -95,8 +99,8 @@ class Resuming:
         return now - self._unlinked_since > ALONE_AFTER_S
 
     def close(self) -> None:
-        """Keep our own state for good: the swarm's could not be had, or not be trusted."""
-        self.is_open = False
+        """Keep our own state for good, unless a first report is awaited: the swarm's could not be had or trusted."""
+        self.is_open = self._waits_for_report
 
     def _is_far(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
         return self._progress.share(ahead) - self._progress.share(behind) > FAR_AHEAD

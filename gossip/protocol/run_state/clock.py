@@ -127,7 +127,9 @@ class SwarmClock:
         self.speed.restart(own_samples, now)
         self._take_over(now)
         self.has_begun = self._is_stepping = True
-        self.is_provisional = 0 < self._begun_from < MAJORITY
+        # A reading from our own checkpoint is no liar's, and members that are behind it need it at once.
+        is_own = 0 < self._floor[0] == self.samples
+        self.is_provisional = 0 < self._begun_from < MAJORITY and not is_own
         self._at = self._begun_at = now
 
     def _take_over(self, now: float) -> None:
