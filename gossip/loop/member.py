@@ -21,7 +21,7 @@ import msgspec
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.downloads import Progress
 from gossip.loop.means import ASKED_MAX as MODELS_ASKED_MAX
-from gossip.loop.means import wait_for
+from gossip.loop.means import Waits, wait_for
 from gossip.loop.node import ANSWER_S, BackgroundNode, LoopOptions, OtherModelError
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
@@ -41,6 +41,7 @@ LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
 ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
 OTHER_LAYOUT_S = 60.0  # until the user is warned that a member does not exchange the parameters that were unfrozen
 CUT_OFF_S = 60.0  # that a member without steps left waits for a lost link to come back
+IDLE_S = 600.0  # that it waits while nobody makes a step: the others may be evaluating
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
@@ -419,6 +420,11 @@ class LoopMember:
             self._count_the_last_steps()
         self.left_as = None if self._node.is_over else self.saved()
         is_over = self._node.is_over
+        if kind is None and not is_over and self._node.others:
+            self._node.notify(
+                f"this member leaves early, at {self.progress:.0%} of the run, without the final model. To get that, "
+                "train until swarm.is_over, or call swarm.wait_for_end() after the last step"
+            )
         with closing(self._trainer):  # last: the model may still have to get a download that was accepted
             try:
                 if kind is None and is_over and self._node.failure is None:
@@ -431,14 +437,22 @@ class LoopMember:
                 if not is_over:
                     self._sync.sync_now()
 
-    def _wait_for_the_end(self) -> None:
-        """Answer exchanges without steps, until the run is over or no other member is left."""
+    def wait_for_end(self) -> None:
+        """Stay in the swarm without further steps, so that the end of the `with` block brings the final model.
+
+        Returns when the run is over, no other member trains, or nobody has made a step for ten minutes.
+        """
+        wait_for(self._until_the_end())
+
+    def _until_the_end(self, is_patient: bool = False) -> Waits[None]:
+        """Answer exchanges without steps. is_patient: also while the other members make none."""
         self._count_the_last_steps()
-        if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
+        has_others = not self._sync.is_alone if is_patient else any(each.step for each in self._node.others)
+        if self._node.is_over or not (has_others or self._node.cut_off_from):
             return
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
-        linked_at = time.perf_counter()
-        while not self._node.has_ended.wait(0.1) and not self._node.is_over:
+        linked_at, progress = time.perf_counter(), Progress(lambda _: None, math.inf if is_patient else IDLE_S)
+        while not self._node.has_ended.wait(0.1) and not self._node.is_over and progress.goes_on(self.progress, ""):
             self._sync.sync_now()
             self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
             self._follow_unfreezing()
@@ -446,7 +460,10 @@ class LoopMember:
                 linked_at = time.perf_counter()
             elif not (self._node.cut_off_from or self._node.others) or time.perf_counter() > linked_at + CUT_OFF_S:
                 self._node.notify("no other member is left, so this one leaves before the end of the run")
-                return
+                break
+            yield 0.0
+        if not (is_patient or self._node.is_over):
+            self._node.set_spent(False)  # else another step would wait forever
 
     def _count_the_last_steps(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""

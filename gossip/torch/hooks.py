@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+import warnings
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +23,7 @@ from gossip.torch.joining import AmongRanks, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
 from gossip.torch.membership import Membership, follow
 from gossip.torch.swarm import Swarm
+from gossip.torch.trainer_epochs import extend_trainer
 
 __all__ = ["lightning_callback", "trainer_callback"]
 
@@ -44,6 +46,8 @@ def trainer_callback(
         def __init__(self) -> None:
             self._membership = Membership()
             self._watch: LoopWatch | None = None
+            self._had_peers = self._skips_best = False
+            self._planned = 0  # steps, for which the trainer has made its schedule
 
         @property
         def swarm(self) -> Swarm | None:
@@ -58,10 +62,14 @@ def trainer_callback(
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
                 model = AmongRanks(model, distributed.group.WORLD)
             swarm = join(model, given["optimizer"], ticket, **steps, **wishes)
-            self._watch = LoopWatch(
-                caller_outside("transformers.trainer_callback"), lambda: self._membership.leave(KeyboardInterrupt)
-            )
+            loop = caller_outside("transformers.trainer_callback")
+            self._watch = LoopWatch(loop, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [given["train_dataloader"]])
+            self._had_peers, self._planned = False, state.max_steps
+            if has_own_data:
+                self._membership.fit_length(
+                    self._planned, bool(ticket), lambda total: args.max_steps < 0 and extend_trainer(loop, state, total)
+                )
             self._follow(given.get("lr_scheduler"), state)
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -74,12 +82,16 @@ def trainer_callback(
         def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> Any:
             if self.swarm is None:
                 return control
+            self._had_peers |= self.swarm.members > 1
             self._follow(given.get("lr_scheduler"), state)
-            if self.swarm.is_over:
+            if self._membership.has_ended(state.global_step, state.global_step >= state.max_steps):
                 self._leave()  # now, so that the members' mean is what is evaluated and saved last
                 control.should_training_stop = True
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
+                # A member's own held-out data favour a model that has not learnt the others' data yet.
+                if args.load_best_model_at_end and has_own_data and self._had_peers and not evaluates_mean:
+                    args.load_best_model_at_end, self._skips_best = False, True
             self.on_epoch_end(args, state, control)
             return control
 
@@ -95,10 +107,24 @@ def trainer_callback(
             if holds_best:
                 self._membership.forget_own()
             self._leave(KeyboardInterrupt if holds_best else None)
+            if self._skips_best:
+                args.load_best_model_at_end, self._skips_best = True, False
+                warnings.warn(
+                    "load_best_model_at_end is skipped, because it judges by this member's own data: the model is the "
+                    f"swarm's final one. This member's best checkpoint is {state.best_model_checkpoint}",
+                    stacklevel=2,
+                )
+            elif holds_best and self._had_peers and not state.best_model_checkpoint.endswith(f"-{state.global_step}"):
+                warnings.warn(
+                    f"load_best_model_at_end has loaded {state.best_model_checkpoint}, so this member does not hold "
+                    "the swarm's final model; turn it off to end with the same model as the others",
+                    stacklevel=2,
+                )
 
         def _follow(self, schedule: Any, state: Any) -> None:
             if self.swarm is not None and self._membership.is_behind(state.global_step, state.max_steps):
-                follow(schedule, self.swarm.progress, state.max_steps)
+                with self._membership.following([schedule]):
+                    follow(schedule, self.swarm.progress, self._planned)
 
         def _leave(self, error: type[BaseException] | None = None) -> None:
             if self._watch is not None:

@@ -30,6 +30,7 @@ class Epochs:
         self.is_by_steps = trainer.max_steps == self.steps != -1
         if not self.is_by_steps and self._max_epochs < trainer.max_epochs:
             self.steps = self.steps // trainer.max_epochs * self._max_epochs
+        self.stretch = 1.0  # how many times more epochs it makes than its schedules were made for
         self.steps_per_batch = 1.0  # of several optimizers
         self.until_validation, self.until_end = ExitStack(), ExitStack()  # restore the trainer's settings
 
@@ -45,6 +46,23 @@ class Epochs:
     def averages_next(self) -> bool:
         """Whether this is the last epoch before weight averaging replaces the model."""
         return bool(self._averaging) and self._trainer.current_epoch + 1 == self._max_epochs
+
+    def extend(self, steps: int) -> bool:
+        """Give the trainer epochs for so many steps. False where `max_steps` or weight averaging fixes its length."""
+        if self._trainer.max_steps != -1 or self._averaging:
+            return False
+        per_epoch = self.steps // self._max_epochs
+        epochs = math.ceil(steps / per_epoch)
+        self.stretch, self._max_epochs, self.steps = epochs / self._max_epochs, epochs, epochs * per_epoch
+        _override(self.until_end, self._trainer.fit_loop, "max_epochs", epochs)
+        return True
+
+    @property
+    def is_last_batch(self) -> bool:
+        """Whether the trainer's own limits allow no batch after this one."""
+        trainer = self._trainer
+        is_last_epoch = trainer.current_epoch + 1 == self._max_epochs
+        return 0 <= trainer.max_steps <= trainer.global_step or (is_last_epoch and trainer.is_last_batch)
 
     def for_schedules(self, progress: float) -> int:
         """The epoch whose learning rate is due. Where epochs end early, the trainer steps its schedules in time."""

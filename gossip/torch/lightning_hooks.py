@@ -52,12 +52,28 @@ class GossipCallback(Callback):
         self._epochs: Epochs | None = None
         self._own_schedules: dict[int, _OwnSchedule] = {}
         self._steps = 0  # that this trainer has made, as the swarm counts them
+        self._resumed_epochs = 0  # added to `max_epochs` while a checkpoint is restored
 
     @property
     def swarm(self) -> Swarm | None:
         return self._membership.swarm
 
+    def state_dict(self) -> dict[str, Any]:
+        """For Lightning's checkpoints: the epochs that the trainer was given for the swarm's run."""
+        is_extended = self.swarm is not None and self._membership.is_extended
+        return {"epochs": self._epochs.planned} if is_extended and self._epochs is not None else {}
+
+    def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        if trainer.state.fn == "fit" and trainer.max_epochs > 0:
+            self._resumed_epochs = checkpoint["callbacks"].get(self.state_key, {}).get("epochs", 0)
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        if self._resumed_epochs:  # Lightning refuses a checkpoint from beyond its last epoch
+            trainer.fit_loop.max_epochs += self._resumed_epochs
+
     def on_train_start(self, trainer: Any, module: Any) -> None:
+        trainer.fit_loop.max_epochs -= self._resumed_epochs
+        self._resumed_epochs = 0
         self._epochs = Epochs(trainer)
         planned = self._epochs.steps
         steps: dict[str, Any] = {} if self._ticket or "steps" in self._wishes else {"steps": planned}
@@ -70,6 +86,8 @@ class GossipCallback(Callback):
         # What DistributedDataParallel wraps has the same names, and says which ranks there are.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._wishes)
         self._membership.begin(swarm, [])
+        if self._has_own_data:
+            self._membership.fit_length(planned, bool(self._ticket), self._epochs.extend)
         self._shard(trainer)
         if any(each.num_workers for each in self._loaders):
             with random_state_kept(module):
@@ -114,7 +132,8 @@ class GossipCallback(Callback):
         if trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0:
             for logger in trainer.loggers:
                 logger.log_metrics(self._membership.figures(), step=trainer.global_step)
-        if is_over := swarm.is_over or (epochs.averages_next and number + 1 == trainer.num_training_batches):
+        has_ended = self._membership.has_ended(self._steps, epochs.is_last_batch)
+        if is_over := has_ended or (epochs.averages_next and number + 1 == trainer.num_training_batches):
             epochs.end_run(swarm.progress)
         self._follow(trainer)
         if is_over:
@@ -155,12 +174,22 @@ class GossipCallback(Callback):
             return
         if batches:
             epochs.follow(progress, swarm.members, batches)
+        before = [place_of(each.scheduler) for each in trainer.lr_scheduler_configs]
+        with self._membership.following(self._counted_schedules(trainer)):
+            self._follow_schedules(trainer, epochs, steps / epochs.stretch, progress)
+        for number, own in self._own_schedules.items():
+            own.at += place_of(trainer.lr_scheduler_configs[number].scheduler) - before[number]
+
+    def _counted_schedules(self, trainer: Any) -> list[Any]:
+        """Those of which it is known whether they count steps or epochs."""
+        configs = enumerate(trainer.lr_scheduler_configs)
+        return [each.scheduler for number, each in configs if self._own_schedules.get(number, each).interval]
+
+    def _follow_schedules(self, trainer: Any, epochs: Epochs, steps: float, progress: float) -> None:
         for number, each in enumerate(trainer.lr_scheduler_configs):
-            own, before = self._own_schedules.get(number), place_of(each.scheduler)
+            own = self._own_schedules.get(number)
             interval, frequency = (each.interval, each.frequency) if own is None else (own.interval, 1)
             if interval == "step":
                 follow(each.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency)
-            elif interval == "epoch" and (length := math.ceil(epochs.planned / frequency)):
-                follow(each.scheduler, epochs.for_schedules(progress) // frequency / length, length)
-            if own is not None:
-                own.at += place_of(each.scheduler) - before
+            elif interval == "epoch" and (length := math.ceil(round(epochs.planned / epochs.stretch, 6) / frequency)):
+                follow(each.scheduler, epochs.for_schedules(progress) / epochs.stretch // frequency / length, length)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -10,6 +12,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from gossip.torch.scaled_rate import set_rate
 from gossip.torch.sharding import shard_loader
 from gossip.torch.swarm import Swarm
 
@@ -19,9 +22,7 @@ def follow(schedule: Any, progress: float, steps: int) -> None:
 
     Its trainer goes on to step it: so it stays one step short of its end, beyond which some fail and others rise again.
     """
-    while hasattr(schedule, "scheduler"):  # as Accelerate wraps it
-        schedule = schedule.scheduler
-    if not isinstance(schedule, LRScheduler) or isinstance(schedule, ReduceLROnPlateau) or place_of(schedule) < 0:
+    if (schedule := _counting(schedule)) is None:
         return
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimizer has made no step: a latecomer's has not
@@ -30,6 +31,14 @@ def follow(schedule: Any, progress: float, steps: int) -> None:
     if (excess := place_of(schedule) - max(0, steps - 1)) > 0:
         for each in _counters(schedule):
             each.last_epoch -= excess
+
+
+def _counting(schedule: Any) -> Any:
+    """The schedule without what Accelerate wraps it in; None unless it counts steps."""
+    while hasattr(schedule, "scheduler"):
+        schedule = schedule.scheduler
+    counts = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
+    return schedule if counts and place_of(schedule) >= 0 else None
 
 
 def place_of(schedule: Any) -> int:
@@ -51,6 +60,9 @@ class Membership:
     def __init__(self) -> None:
         self.swarm: Swarm | None = None
         self._is_behind = False
+        self._extended_from = math.inf  # the steps that the trainer had planned, if it was given more epochs
+        self._places: list[tuple[Any, int]] = []  # its schedules and their parts, as the swarm's progress has set them
+        self._rates: list[tuple[dict[str, Any], Any]] = []  # and their parameter groups
         self._undo: list[Callable[[], None]] = []
         self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
         self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
@@ -61,7 +73,62 @@ class Membership:
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
         self.swarm, self._is_behind = swarm, False
+        self._extended_from, self._places, self._rates = math.inf, [], []
         self.shard(loaders)
+
+    @property
+    def is_extended(self) -> bool:
+        return self._extended_from < math.inf
+
+    def fit_length(self, planned: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
+        """Let a trainer with its own data train for the whole run, since the model forgets what nobody trains on.
+
+        Spreading its few steps over the run does not help: with a tenth of the steps, its classes were not learnt.
+
+        Args:
+            planned: The trainer's steps.
+            is_joiner: Another member has set the run's length.
+            extend: Gives the trainer epochs for so many steps. Returns False if it may not have more.
+        """
+        assert self.swarm is not None
+        total = self.swarm.total_steps
+        if 0 < planned < total and not self.swarm.is_private and extend(total):
+            self._extended_from, self._is_behind = planned, True
+            print(
+                f"gossip: this trainer plans {planned:,} of the swarm's {total:,} steps, so it repeats its data until "
+                "the run is over; max_steps sets a limit",
+                file=sys.stderr,
+            )
+        elif is_joiner and 2 * total < planned < math.inf:
+            warnings.warn(
+                f"this trainer plans {planned:,} steps on its own data, but the swarm ends after {total:,} of all "
+                "members; give the first member's callback a larger steps=",
+                stacklevel=2,
+            )
+
+    def has_ended(self, made: int, is_last: bool) -> bool:
+        """After a step: whether training is over. After the trainer's last one, waits for the end of the run."""
+        assert self.swarm is not None
+        is_spent = made >= self._extended_from and self.swarm.is_private  # Opacus was added after joining
+        if (is_last or is_spent) and not self.swarm.is_over:
+            self.swarm.wait_for_end()
+        return is_spent or self.swarm.is_over
+
+    @contextlib.contextmanager
+    def following(self, schedules: Iterable[Any]) -> Iterator[None]:
+        """Call `follow` within this. It undoes an extended trainer's own steps of schedules, which would end early."""
+        if any(part.last_epoch != place for part, place in self._places):
+            for part, place in self._places:
+                part.last_epoch = place
+            for group, rate in self._rates:
+                set_rate(group, rate)
+        yield
+        if self.is_extended:
+            held = list(filter(None, map(_counting, schedules)))
+            self._places = [(part, part.last_epoch) for each in held for part in _counters(each)]
+            self._rates = [(group, group["lr"] * 1) for each in held for group in each.optimizer.param_groups]
+            for each in held:  # what trainers log
+                each._last_lr = [group["lr"] * 1 for group in each.optimizer.param_groups]
 
     def is_behind(self, made: int, planned: int) -> bool:
         """Whether the swarm is or was ahead of the trainer's own steps. Until then the trainer is left to itself."""

@@ -34,7 +34,7 @@ PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks w
 JOINT_MEAN_S, JOINT_MEAN_AGAIN_S = 10.0, 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 SHARED = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
-RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid")
+RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
 
 
 def process_group_of(model: nn.Module) -> Any:
@@ -101,6 +101,19 @@ class Ranks:
             self._member.count()
         while (self._steps >= self._period or self.is_paused) and not self.is_over:
             self._share(lambda member: member.catch_up(PAUSE_S))
+
+    def wait_for_end(self) -> None:
+        """As of any member. All ranks call it."""
+        self._rendezvous.expect_all("swarm.wait_for_end()")
+        waits, is_done = iter(()) if self._member is None else self._member._until_the_end(), False
+
+        def wait_a_while(_: Swarm) -> None:
+            nonlocal is_done
+            deadline = time.perf_counter() + PAUSE_S
+            is_done = all(time.perf_counter() < deadline for _ in waits)
+
+        while not self._from_first(is_done):
+            self._share(wait_a_while)
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         if self._member is not None:

@@ -49,18 +49,19 @@ class ScaledRate:
         groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
         self._own = [(group, group["lr"] * 1) for group in groups]  # copies, all made first: groups may share a tensor
         for group, rate in self._own:
-            _set_rate(group, rate * factor)
+            set_rate(group, rate * factor)
 
     def _restore(self) -> None:
         while self._own:
-            _set_rate(*self._own.pop())
+            set_rate(*self._own.pop())
 
 
 def _as_hook(call: Callable[[], None]) -> Any:
     return torch.compiler.disable(lambda *_: None if is_capturing() else call())
 
 
-def _set_rate(group: dict[str, Any], rate: Any) -> None:
+def set_rate(group: dict[str, Any], rate: Any) -> None:
+    """Give a parameter group this learning rate."""
     if isinstance(group["lr"], torch.Tensor):
         group["lr"].data.copy_(rate)  # in place: a compiled step keeps reading the same one
     else:

@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
+from gossip.loop.means import wait_for
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
@@ -141,6 +142,11 @@ class Swarm(LoopMember):
         """True when the run has ended, or this member has made its `private_steps`."""
         return self._privacy.is_spent or super().is_over
 
+    @property
+    def is_private(self) -> bool:
+        """Whether this member trains with Opacus."""
+        return self._privacy.is_on
+
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         """Report how this member does, unless it trains with Opacus."""
         if not self._privacy.check():
@@ -176,7 +182,7 @@ class Swarm(LoopMember):
         privacy = self._privacy
         try:
             if kind is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):
-                self._wait_for_the_end()
+                wait_for(self._until_the_end(is_patient=True))
         except BaseException as interruption:
             kind = type(interruption)
             raise
