@@ -120,6 +120,11 @@ def boxes(array: Any, first: int, end: int, at: int = 0) -> Iterator[tuple[Any, 
         first, at = first + size, at + size
 
 
+def spread_values(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
+    """A float32 copy of about so many evenly spread values, on the tensor's device."""
+    return tensor.detach().reshape(-1)[:: tensor.numel() // count | 1].to(torch.float32, copy=True)
+
+
 # -- Transfers ---------------------------------------------------------------------------------------
 
 

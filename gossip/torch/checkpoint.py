@@ -7,7 +7,7 @@ import pickle
 import re
 import secrets
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -23,8 +23,10 @@ from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import OneOrMore
 from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import Swarm
+from gossip.torch.trained_values import TrainedValues
 
 BESIDE = ".member"  # added to the file's name
+OUTSIDE = "parameters_outside_the_model"
 
 
 def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
@@ -38,6 +40,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
     if isinstance(swarm, Ranks) and not swarm.is_first:
         return
     file = Path(path)
+    others |= {OUTSIDE: swarm._values} if swarm._values.outside else {}
     states = {name: _plain(part.state_dict()) for name, part in _parts(swarm.model, swarm.optimizer, others).items()}
     member = swarm.saved()
     temporary = file.with_name(f".{file.name}.{secrets.randbits(48)}")  # process ids collide in containers
@@ -60,7 +63,16 @@ def load(path: str | Path, model: nn.Module, optimizer: OneOrMore, **others: Any
     None where only the model is there: join with a ticket then. Raises SpecError, one sentence.
     """
     file = Path(path)
-    restore(file, **_parts(unwrapped(model), optimizer, others))
+    parts = _parts(own := unwrapped(model), optimizer, others)
+    is_lazy = any(map(nn.parameter.is_lazy, (*own.parameters(), *own.buffers())))  # the file gives it its sizes
+    values = None if is_lazy else TrainedValues(own, optimizer)
+    with _reading(file, parts) as states:
+        _load_state(parts.pop("model"), states["model"])
+        if values is not None:
+            values.load_state_dict(states.get(OUTSIDE, values.state_dict()))
+            values.copies.overwrite()  # an optimizer's state_dict may lack its master weights
+        for name, part in parts.items():
+            _load_state(part, states[name])
     return read_saved_member(_beside(file)) if _beside(file).exists() else None
 
 
@@ -69,14 +81,30 @@ def restore(path: str | Path, **parts: Any) -> None:
 
     Raises SpecError, one sentence.
     """
-    file = Path(path)
+    with _reading(Path(path), parts) as states:
+        for name, part in parts.items():
+            _load_state(part, states[name])
+
+
+def _load_state(part: Any, state: Any) -> None:
+    """Quantized layers save keys that they do not load, such as bitsandbytes's scales. Those must be equal already."""
+    if not isinstance(part, nn.Module) or (own := part.state_dict()).keys() != state.keys():
+        part.load_state_dict(state)
+        return
+    for key in getattr(part.load_state_dict(state, strict=False), "unexpected_keys", ()):
+        if not torch.equal(own[key].cpu(), state[key]):
+            raise ValueError(f"it has another {key}; expected the same pretrained model, quantized in the same way")
+
+
+@contextlib.contextmanager
+def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Gives the file's state_dicts by name. Turns errors in reading and in loading them into SpecError."""
     try:
         with _numpy_is_allowed():
             states = torch.load(file, map_location="cpu", weights_only=True)
         if missing := [name for name in parts if name not in states]:
             raise SpecError(f"{file}: no {missing[0]} in it; expected a file that gossip.torch.save wrote with one")
-        for name, part in parts.items():
-            part.load_state_dict(states[name])
+        yield states
     except (pickle.UnpicklingError, struct.error) as error:
         if unknown := re.search(r"GLOBAL ([\w.]+)", str(error)):
             raise SpecError(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -104,7 +105,8 @@ class TorchModel:
         located = self._located(blocks, self._values)
         before = [(mean, variance, mean.clone(), variance / 2) for mean, variance in self._statistics(located)]
         for tensor, part, given in _with_values(located, change):
-            self._add(tensor, part, given)
+            with self._changing(part):
+                self._add(tensor, part, given)
         for mean, variance, mean_before, half in before:
             variance.add_((mean - mean_before).square_()).clamp_(min=half)
 
@@ -121,9 +123,25 @@ class TorchModel:
     def write(self, blocks: Blocks, values: Vector) -> None:
         located = self._located(blocks, self._values)
         for tensor, part, given in _with_values(located, values, is_reused=True):
-            part.write(tensor, with_digits_of(part.read(tensor), given) if tensor.dtype == torch.float64 else given)
+            exact = with_digits_of(part.read(tensor), given) if tensor.dtype == torch.float64 else given
+            with self._changing(part):
+                part.write(tensor, exact)
         for _, variance in self._statistics(located):
             variance.clamp_(min=0)
+
+    def _changing(self, part: Part) -> AbstractContextManager[None]:
+        """A context whose changes to a part reach the optimizers' copies too, which may be on another device."""
+        if not (copies := self._tensors.copies):
+            return nullcontext()
+
+        def on(tensor: torch.Tensor) -> Part:
+            return part if part.rows is None else part._replace(rows=part.rows.to(tensor.device))
+
+        return copies.following(
+            self._values(part.tensor),
+            lambda whole: on(whole).read(whole),
+            lambda whole, new: on(whole).write(whole, new),
+        )
 
     def _values(self, number: int) -> torch.Tensor:
         return self._tensors.all()[number]

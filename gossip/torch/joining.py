@@ -18,6 +18,7 @@ from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.ranks import Ranks, process_group_of
 from gossip.torch.swarm import CountedByCaller, Swarm
+from gossip.torch.trained_values import TrainedValues
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,17 +90,19 @@ def join(
         **router_options(meet, open_port),
     )
     counts = not isinstance(optimizer, CountedByCaller)
-    found = listed(optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer)
+    wrapped = optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer
+    found = listed(wrapped)
     own, stepping = unwrapped(model), found if len(found) > 1 else found[0]
+    values = TrainedValues(own, wrapped)
 
     def member(is_rank: bool = False) -> Swarm:
         given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
-        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank, private_steps=private_steps)
+        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank, private_steps=private_steps, values=values)
 
     group = model.process_group if isinstance(model, AmongRanks) else process_group_of(model)
     if group is not None and distributed.get_world_size(group) > 1:
         ranks: Any = Ranks(
-            group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule
+            group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule, values
         )
         return ranks
     return member()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from types import MethodType
 from typing import Any, TypeAlias
 
 import torch
@@ -31,6 +33,8 @@ def _unwrapped(given: Any) -> Optimizer:
     attributes = getattr(given, "__dict__", {})
     if "_optimizer_step_pre_hooks" in attributes or isinstance(attributes.get("base_optimizer"), Optimizer):
         return given
+    if isinstance(given, Optimizer) and any(map(_has_optimizers, attributes.values())):
+        return _with_hooks(given)
     inner = {each for each in attributes.values() if isinstance(each, Optimizer)}
     if len(inner) != 1:
         raise SpecError(
@@ -38,6 +42,21 @@ def _unwrapped(given: Any) -> Optimizer:
             "some, give join a list of these"
         )
     return _unwrapped(inner.pop())
+
+
+def _has_optimizers(value: Any) -> bool:
+    items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
+    return any(isinstance(each, Optimizer) for each in items)
+
+
+def _with_hooks(wrapper: Any) -> Optimizer:
+    """Give step hooks to a wrapper of many optimizers, such as torchao's CPUOffloadOptimizer."""
+    wrapper._optimizer_step_pre_hooks, wrapper._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+    step = wrapper.step
+    hooked = Optimizer.profile_hook_step(lambda _, *given, **named: step(*given, **named))
+    vars(hooked).update(vars(step))  # a scheduler has left its mark there
+    wrapper.step = MethodType(hooked, wrapper)
+    return wrapper
 
 
 def that_steps(optimizer: Optimizer) -> Optimizer:

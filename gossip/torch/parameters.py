@@ -27,6 +27,7 @@ from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import OneOrMore, holders, listed, second_moment_bound
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
+from gossip.torch.trained_values import TrainedValues
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
 SAMPLED = 1024  # numbers of a tensor that its digest or sketch is made from
@@ -39,6 +40,7 @@ def user_model(
     loss: Callable[[], float] | None = None,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
+    values: TrainedValues | None = None,
 ) -> UserModel:
     """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
 
@@ -47,9 +49,10 @@ def user_model(
     trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
     rule: of a live member, whose model is streamed if it is large; loop/limits.py may refuse it.
     """
-    parameters = dict(model.named_parameters())
+    values = values or TrainedValues(model, optimizer)
+    parameters = dict(model.named_parameters()) | values.outside
     trained = frozenset(name for name, each in parameters.items() if each.requires_grad)
-    if not trained:
+    if trained <= values.outside.keys():
         raise SpecError("this model has no parameters that require a gradient; expected some to train")
     is_streamed(sum(parameters[name].numel() for name in trained), rule)
     for name, each in parameters.items():
@@ -66,7 +69,7 @@ def user_model(
             "floating-point numbers; give all members the same values in other buffers"
         )
     buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
-    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained, rule)
+    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained, rule, values)
     frozen = [each for name, each in parameters.items() if name not in trained]
     names = (*parts.description(), *([DIGEST + _digest(frozen)] if frozen else []))
     return replace(parts, names=names).exchanged(0)
@@ -83,6 +86,7 @@ class _Parts:
     buffers: Sequence[str]
     trained: frozenset[str]
     rule: Rule | None
+    values: TrainedValues
     names: tuple[str, ...] = ()
 
     def description(self) -> tuple[str, ...]:
@@ -95,6 +99,12 @@ class _Parts:
         """See `UserModel.remade`."""
         if names == self.names:
             return self.exchanged(unfrozen)
+        if (outside := self.trained & self.values.outside.keys()) and not any("(optimizer's" in each for each in names):
+            # Up to version 0.5.0 they stayed local, and they do in a swarm that was begun so.
+            inside = {name: each for name, each in self.parameters.items() if name not in outside}
+            parts = replace(self, parameters=inside, trained=self.trained - outside)
+            digest = self.names[len(self.description()) :]
+            return replace(parts, names=(*parts.description(), *digest)).remade(names, unfrozen)
         if not names[-1].startswith(DIGEST):
             return None
         named = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
@@ -118,7 +128,11 @@ class _Parts:
             """A change is some steps old, and a variance may have shrunk since. Below 0, evaluations would give NaN."""
             return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
 
-        tensors: Tensors = Tensors(lambda: [*trained, *self._checked_buffers()], len(trained), at_least)
+        tensors: Tensors = Tensors(
+            lambda: [*trained, *self._checked_buffers()], len(trained), at_least, self.values.copies
+        )
+        self.values.frozen.ignore(added)
+        changed = self.values.frozen.changed
         spans = {
             name: slice(start, start + each.numel())
             for (name, each), start in zip(statistics.items(), tensors.starts[len(trained) :], strict=True)
@@ -141,7 +155,7 @@ class _Parts:
             frozen=FrozenPart(
                 unfrozen=unfrozen,
                 possible=(1 << count) - 1,
-                thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad}),
+                thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad or each in changed}),
                 sketch=sketch([each.values for each in samples], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
                 has_float16=any(each.dtype == torch.float16 for each in rest),
                 names=[name for name, each in self.parameters.items() if each in rest],
@@ -155,7 +169,7 @@ class _Parts:
 
     def _checked_buffers(self) -> list[torch.Tensor]:
         """A model that moves to another device keeps its parameters, and gets new buffers."""
-        now = list(self.model.parameters())
+        now = [*self.model.parameters(), *(each for name, each in self.values.outside.items() if name in self.trained)]
         if len(now) != len(self.parameters) or any(map(operator.is_not, now, self.parameters.values())):
             known = set(self.parameters.values())
             trained = [each for name, each in self.parameters.items() if name in self.trained]

@@ -28,6 +28,7 @@ from gossip.torch.parameters import user_model
 from gossip.torch.rendezvous import Rendezvous
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.swarm import Swarm, hook_steps
+from gossip.torch.trained_values import TrainedValues
 
 PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks would take silence for a crash
 # How long the first rank waits in `mean` for the others, which may never call it; and after they did not.
@@ -78,12 +79,14 @@ class Ranks:
         counts_steps: bool = True,
         shared_buffers: Sequence[str] = (),
         rule: Rule | None = None,
+        values: TrainedValues | None = None,
     ) -> None:
         """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
         self.model, self.optimizer = model, optimizer
         self._group = group
         self._rank, self._ranks = distributed.get_rank(self._group), distributed.get_world_size(self._group)
-        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule)
+        self._values = values or TrainedValues(model, optimizer)
+        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule, values=self._values)
         self._member: Swarm | None = None
         self._steps, self._shared_at = 0, time.perf_counter()
         self.is_first = self._rank == 0  # the rank that exchanges
@@ -162,6 +165,8 @@ class Ranks:
         if kind is None:
             self._rendezvous.expect_all("the end of the `with` block")
             self._share(lambda member: member.__exit__(None, None, None))
+            if self.is_over and self._from_first(self._values.copies.have_moved):
+                self._values.copies.on_final_model()
         elif self._member is not None:
             self._member.__exit__(kind, error, trace)
 
@@ -209,4 +214,6 @@ class Ranks:
             tensors.check()
             changed += tensors.all()  # type: ignore[attr-defined]
         for tensor in changed:
-            distributed.broadcast(tensor.data, first, group=self._group)
+            # Copies follow on each rank: they may be sharded, or offloaded to where NCCL cannot send them from.
+            with nullcontext() if self.is_first else self._values.copies.following(tensor):
+                distributed.broadcast(tensor.data, first, group=self._group)

@@ -26,7 +26,8 @@ from gossip.torch import side_effects
 from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.parameters import user_model
-from gossip.torch.swarm import check_trains, hook_steps
+from gossip.torch.swarm import hook_steps
+from gossip.torch.trained_values import TrainedValues
 from gossip.ui.listener import OnProgress
 
 Member = tuple[nn.Module, OneOrMore, Callable[[float], object], Callable[[], Any]]
@@ -106,7 +107,7 @@ def simulate(
             torch.manual_seed(seed)
             model, optimizer, step, evaluate = _checked(make_member(number))
         own, optimizers = unwrapped(model), listed(optimizer)
-        check_trains(own, optimizers)
+        (values := TrainedValues(own, optimizer)).check_trains()
         trained[number] = {each for each in own.parameters() if each.requires_grad}
         if sharing := [other for other in trained if other != number and trained[other] & trained[number]]:
             raise SpecError(
@@ -114,7 +115,7 @@ def simulate(
                 "optimizer from each call"
             )
         hook = partial(hook_steps, own, optimizers, renormalise=renormalise, announces=False)
-        exchanged = user_model(own, optimizers, None, shared_buffers, policy.rule)
+        exchanged = user_model(own, optimizers, None, shared_buffers, policy.rule, values)
         return UserLoop(exchanged, hook, step, partial(_score, own, evaluate))
 
     def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:

@@ -10,8 +10,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, cast
 
+import msgspec
 from torch import nn
 from torch.optim import Optimizer
 
@@ -22,12 +23,15 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
+from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
 from gossip.torch.privacy import Privacy
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
+from gossip.torch.tensors import Tensors
+from gossip.torch.trained_values import TrainedValues
 
 BUFFERS_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
 
@@ -40,18 +44,6 @@ class CountedByCaller:
     """Optimizers whose steps do not count by themselves: the caller calls `swarm.step`."""
 
     optimizers: Sequence[Optimizer]
-
-
-def check_trains(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """Raises SpecError unless the model is complete, and these optimizers train some of it."""
-    if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
-        raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
-    trained = {each for each in model.parameters() if each.requires_grad}
-    if trained and trained.isdisjoint(holders(optimizers)):
-        raise SpecError(
-            "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
-            "expected one of model.parameters(), made after the model"
-        )
 
 
 def hook_steps(
@@ -105,11 +97,13 @@ class Swarm(LoopMember):
         shared_buffers: Sequence[str] = (),
         is_rank: bool = False,
         private_steps: int | None = None,
+        values: TrainedValues | None = None,
     ) -> None:
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
             raise SpecError("this model is in a swarm already; leave that one first")
-        check_trains(model, optimizers := listed(optimizer))
+        optimizers, self._values = listed(optimizer), values or TrainedValues(model, optimizer)
+        self._values.check_trains()
         self.model, self.optimizer = model, optimizer
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
@@ -120,7 +114,8 @@ class Swarm(LoopMember):
         self._privacy, self._is_rank = privacy, is_rank
         # Donors would learn of a private loss by which of them are trusted.
         judge = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
-        own = user_model(model, optimizers, judge, shared_buffers, options.rule)
+        own = user_model(model, optimizers, judge, shared_buffers, options.rule, self._values)
+        self._guard, self._local = DownloadGuard(model.parameters()), 0
         self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
@@ -129,7 +124,10 @@ class Swarm(LoopMember):
                 require_rates(that_steps(each))
             watching = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
             on_failure.enter_context(watching)
+            self._guard.on_joined()
             self._compare_buffers()
+            if (outside := len(self._values.outside)) > self._local:
+                self._node.notify(f"exchanging {outside} of the optimizer's tensors too, which the model lacks")
             controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(watching)
@@ -155,7 +153,29 @@ class Swarm(LoopMember):
     def _on_batch(self) -> None:
         self._asked = 0  # a step of Opacus may take thousands of batches
 
+    def step(self) -> None:
+        """Count a step that gossip cannot see, such as the replay of a CUDA graph. Waits only while the run is paused.
+
+        Raises:
+            GossipError: If the model holds invalid numbers, or the loop has undone a newcomer's download.
+        """
+        self._guard.on_step()
+        super().step()
+
+    def catch_up(self, patience_s: float) -> None:
+        self._guard.on_step()
+        super().catch_up(patience_s)
+
+    def saved(self) -> SavedMember | None:
+        """What this member needs to come back as the one it is; None once it has left."""
+        if (member := super().saved()) is None or self.is_private:
+            return member
+        self._values.frozen.check()  # else a change since the last check would pass for another pretrained model
+        return msgspec.structs.replace(member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.thawed():x}")
+
     def _after_step(self) -> None:
+        if not self.is_private:  # what a loop writes to frozen parameters has no noise
+            self._values.frozen.on_step()
         super()._after_step()
         self._compare_buffers()
 
@@ -163,10 +183,26 @@ class Swarm(LoopMember):
         if (now := time.perf_counter()) < self._buffers_at:
             return
         self._buffers_at = now + BUFFERS_EVERY_S
+        self._check_what_is_exchanged()
         if ours := self._buffers.sketch():
             self._node.set_status(buffer_sketch=b"" if self._privacy.check() else ours)
             if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
                 warnings.warn(news, stacklevel=5)
+
+    def _check_what_is_exchanged(self) -> None:
+        exchanged = set(cast(Tensors, self._model.tensors).all())
+        if (local := sum(each not in exchanged for each in self._values.outside_now())) > self._local:
+            self._local = local
+            warnings.warn(
+                f"gossip does not exchange {local} of the optimizer's tensors, which the model lacks, so members get "
+                "different ones; let all members give them to their optimizers before they join a new swarm",
+                stacklevel=6,
+            )
+        if self.is_private and any(each in exchanged and not each.requires_grad for each in self.model.parameters()):
+            self._privacy.warn(
+                "the swarm exchanges parameters that are frozen here; what the loop writes to them is sent without "
+                "noise, so it must use no private data"
+            )
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, for a DataLoader."""
@@ -188,6 +224,8 @@ class Swarm(LoopMember):
             raise
         finally:
             super().__exit__(kind, error, trace)
+            if kind is None and self._node.is_over:
+                self._values.copies.on_final_model()
             if self.left_as is not None:
                 _left[self.model] = self.left_as
                 keep_progress(self._optimizers[0], self.left_as)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +20,7 @@ from numpy.typing import NDArray
 from gossip.kernels.blocks import BLOCK
 from gossip.loop.mirror import Vector
 from gossip.torch.blocks import boxes, download, pinned_like, upload, wait_for
+from gossip.torch.weight_copies import WeightCopies
 
 PIECE = 1 << 18  # numbers: 1 MB, which stays in a core's cache while it is copied
 
@@ -58,12 +60,14 @@ class Tensors:
         find: Callable[[], Sequence[torch.Tensor]],
         apart: int = -1,
         least: Callable[[Rows], torch.Tensor | None] = lambda rows: None,
+        copies: WeightCopies | None = None,
     ) -> None:
         """find: returns the tensors as they are now, always as many and of the same shapes. apart: the number of the
         first one that must not share a block with those before it, since a block is rounded by its largest number.
         least: for some rows, the values that a change must not take them below, asked before it; None for no limit.
+        copies: those that are to change along with the tensors.
         """
-        self._least = least
+        self._least, self.copies = least, copies
         self._find = find
         self._tensors = find()
         self._in_flight: dict[int, _InFlight] = {}
@@ -96,6 +100,8 @@ class Tensors:
         """Raises SpecError where the user has replaced the tensors by others."""
         self._tensors = self._find()
         self._views = _views_of(self._tensors, self._views)
+        if self.copies is not None:
+            self.copies.refresh()
 
     def all(self) -> Sequence[torch.Tensor]:
         """The tensors as they were at the last `check`."""
@@ -149,8 +155,9 @@ class Tensors:
     @torch.no_grad()
     def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
         own = self._own(piece)
-        for part, given in zip(own, _split(torch.from_numpy(exact).to(own[0].device), own), strict=True):
-            part.copy_(with_digits_of(part, given) if part.dtype == torch.float64 else given)
+        with self._changing(piece):
+            for part, given in zip(own, _split(torch.from_numpy(exact).to(own[0].device), own), strict=True):
+                part.copy_(with_digits_of(part, given) if part.dtype == torch.float64 else given)
         _round(exact, rounded, own[0].dtype)
 
     def _add(self, piece: int, own: Sequence[torch.Tensor], change: torch.Tensor | None) -> Sequence[torch.Tensor]:
@@ -159,13 +166,22 @@ class Tensors:
         if change is None:
             return sums
         limits = [self._least(part) for part in self._parts[piece]]
-        for part, total, given, least in zip(own, sums, _split(change, own), limits, strict=True):
-            total.add_(given)
-            if least is not None:
-                total.clamp_(min=least)
-            if total is not part:
-                part.copy_(total)
+        with self._changing(piece):
+            for part, total, given, least in zip(own, sums, _split(change, own), limits, strict=True):
+                total.add_(given)
+                if least is not None:
+                    total.clamp_(min=least)
+                if total is not part:
+                    part.copy_(total)
         return sums
+
+    def _changing(self, piece: int) -> ExitStack:
+        """A context whose changes to a piece reach the optimizers' copies too."""
+        stack = ExitStack()
+        if self.copies:
+            for rows in self._parts[piece]:
+                stack.enter_context(self.copies.following(self._tensors[rows.tensor], rows.of))
+        return stack
 
     def _begin_on_card(self, piece: int, own: Sequence[torch.Tensor], change: Vector) -> _InFlight:
         """Add on the loop's own stream, between two of its steps; copy there and back on another."""

@@ -1,0 +1,99 @@
+"""Notices values that change where no gradient explains it, from a sample of each tensor.
+
+Version counters would not do: writes through `.data` leave them as they are.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from gossip.errors import SpecError
+from gossip.torch.blocks import spread_values
+
+CHECK_EVERY_S = 5.0  # and after steps 1, 2, 4, and so on; a check waits for a GPU
+# A relative change that counts, in units of a type's precision: merging an adapter and taking it out again rounds.
+ROUNDINGS, CHANGE_MIN = 4, 1e-5
+WATCHED_STEPS = 12  # of a newcomer; Lookahead writes its copy back after five or six
+VALUES_MIN = 64  # with fewer, an ordinary step may lead back by chance
+DOWNLOAD_MIN = 0.05  # relative change by the download, below which the same holds
+
+
+class FrozenChanges:
+    """Finds the frozen parameters that the loop itself updates, such as a moving average or a target network."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
+        self.changed: set[torch.Tensor] = set()
+        plain = list(filter(_is_plain, parameters))
+        trained = {each.data_ptr() for each in plain if each.requires_grad}  # a frozen one may be tied to these
+        self._samples = {each: spread_values(each) for each in plain if each.data_ptr() not in trained}
+        self._steps, self._check_at = 0, 0.0
+
+    def on_step(self) -> None:
+        """Check, if that is due."""
+        self._steps += 1
+        if self._steps.bit_count() == 1 or time.perf_counter() > self._check_at:
+            self.check()
+
+    def ignore(self, exchanged: Iterable[torch.Tensor]) -> None:
+        """Stop watching these."""
+        for each in exchanged:
+            self._samples.pop(each, None)
+
+    def check(self) -> None:
+        """Update `changed`. Once one has changed beyond rounding, all that differ count, so members reconnect once."""
+        self._check_at = time.perf_counter() + CHECK_EVERY_S
+        changes = {}
+        for each, before in self._samples.items():
+            if not each.requires_grad and _is_plain(each) and (now := spread_values(each)).shape == before.shape:
+                changes[each] = (now - before.to(now.device, each.dtype).float()).norm() / now.norm().clamp(min=1e-30)
+        sizes = dict(zip(changes, _on_cpu([each.reshape(1) for each in changes.values()]).tolist(), strict=True))
+        if any(size > max(CHANGE_MIN, ROUNDINGS * torch.finfo(each.dtype).eps) for each, size in sizes.items()):
+            self.changed.update(each for each, size in sizes.items() if size > 0)
+            self.ignore(self.changed)
+
+
+class DownloadGuard:
+    """Stops a newcomer whose loop restores the weights that it had before joining. Make it before the download."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
+        self._parameters = [each for each in parameters if each.requires_grad and _is_plain(each)]
+        self._own = self._read()
+        self._steps_left, self._distance = 0, 0.0
+
+    def on_joined(self) -> None:
+        """The model has the swarm's weights."""
+        self._distance = float((self._read() - self._own).norm())
+        is_distinct = len(self._own) >= VALUES_MIN and self._distance > DOWNLOAD_MIN * float(self._own.norm()) > 0
+        self._steps_left = WATCHED_STEPS if is_distinct else 0
+
+    def on_step(self) -> None:
+        """Call it before peers get the step. Raises SpecError if that has undone most of the download."""
+        if not self._steps_left:
+            return
+        distance = float((self._read() - self._own).norm())
+        if distance < self._distance / 4:
+            raise SpecError(
+                "a step has replaced the swarm's weights by those from before join, which would spoil the others' "
+                "models: the optimizer or the loop writes back a copy that gossip cannot find. Keep that copy in the "
+                "optimizer's state, one tensor for each parameter, and load checkpoints before join"
+            )
+        self._steps_left, self._distance = self._steps_left - 1, distance
+
+    def _read(self) -> torch.Tensor:
+        return _on_cpu([spread_values(each) for each in self._parameters])
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    """Not quantized, sparse or offloaded."""
+    is_dense = type(tensor.data) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_meta
+    return is_dense and tensor.is_floating_point() and tensor.element_size() > 1
+
+
+def _on_cpu(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Their concatenation, with one download."""
+    return (
+        torch.cat([each.to(vectors[0].device) for each in vectors]).cpu() if vectors else torch.zeros(0, device="cpu")
+    )
