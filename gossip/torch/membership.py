@@ -61,7 +61,7 @@ class Membership:
         self.swarm: Swarm | None = None
         self._is_behind = False
         self._extended_from = math.inf  # the steps that the trainer had planned, if it was given more epochs
-        self._places: list[tuple[Any, int]] = []  # its schedules and their parts, as the swarm's progress has set them
+        self._places: list[tuple[Any, dict[str, int]]] = []  # its schedules' counters, as `follow` has set them
         self._rates: list[tuple[dict[str, Any], Any]] = []  # and their parameter groups
         self._undo: list[Callable[[], None]] = []
         self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
@@ -117,15 +117,16 @@ class Membership:
     @contextlib.contextmanager
     def following(self, schedules: Iterable[Any]) -> Iterator[None]:
         """Call `follow` within this. It undoes an extended trainer's own steps of schedules, which would end early."""
-        if any(part.last_epoch != place for part, place in self._places):
+        if any(part.last_epoch != place["last_epoch"] for part, place in self._places):
             for part, place in self._places:
-                part.last_epoch = place
+                vars(part).update(place)
             for group, rate in self._rates:
                 set_rate(group, rate)
         yield
         if self.is_extended:
             held = list(filter(None, map(_counting, schedules)))
-            self._places = [(part, part.last_epoch) for each in held for part in _counters(each)]
+            parts = [part for each in held for part in _counters(each)]
+            self._places = [(part, {name: n for name, n in vars(part).items() if type(n) is int}) for part in parts]
             self._rates = [(group, group["lr"] * 1) for each in held for group in each.optimizer.param_groups]
             for each in held:  # what trainers log
                 each._last_lr = [group["lr"] * 1 for group in each.optimizer.param_groups]
