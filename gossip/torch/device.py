@@ -18,8 +18,8 @@ import torch
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.device_model import SIGNS, SKETCH, SUMMED
+from gossip.torch.adam import moments_of
 from gossip.torch.blocks import AT_ONCE, Part, download, parts_of, upload, wait_for, with_rows_on
-from gossip.torch.optimizers import holders, second_moment_bound
 from gossip.torch.tensors import Tensors, with_digits_of
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantissa
@@ -59,7 +59,7 @@ class TorchModel:
 
     def check(self) -> None:
         self._tensors.check()
-        self._held = holders(self._adams)
+        self._held = moments_of(self._adams, with_quantized=False)  # which would need a float32 copy
 
     def changed(self) -> list[torch.Tensor]:
         """All tensors that exchanges write to."""
@@ -113,11 +113,10 @@ class TorchModel:
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
         factors: dict[int, Any] = {}
         for tensor, part, given in _with_values(self._located(blocks, self._squares), change):
-            optimizer, group = self._held[parameter := self._tensors.all()[part.tensor]]
-            state = optimizer.state[parameter]
+            moments = self._held[self._values(part.tensor)]
             if part.tensor not in factors:
-                factors[part.tensor] = second_moment_bound(group, state)
-            means = part.read(state["exp_avg"].data, torch.empty_like(given))
+                factors[part.tensor] = moments.bound()
+            means = part.read(moments.means().data, torch.empty_like(given))
             self._add(tensor, part, given, least=means.square_().mul_(factors[part.tensor]))
 
     def write(self, blocks: Blocks, values: Vector) -> None:
@@ -150,8 +149,7 @@ class TorchModel:
         parameter = self._tensors.all()[number]
         if number >= self._trained or parameter not in self._held:
             return None
-        squares: torch.Tensor | None = self._held[parameter][0].state.get(parameter, {}).get("exp_avg_sq")
-        return squares
+        return self._held[parameter].squares()
 
     def _located(self, blocks: Blocks, find: Find) -> list[tuple[torch.Tensor, Part]]:
         """The parts of these blocks, each with its tensor if `find` has one. Autograd does not see changes to it."""

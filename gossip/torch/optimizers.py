@@ -33,7 +33,7 @@ def _unwrapped(given: Any) -> Optimizer:
     attributes = getattr(given, "__dict__", {})
     if "_optimizer_step_pre_hooks" in attributes or isinstance(attributes.get("base_optimizer"), Optimizer):
         return given
-    if isinstance(given, Optimizer) and any(map(_has_optimizers, attributes.values())):
+    if isinstance(given, Optimizer) and inner_optimizers(given):
         return _with_hooks(given)
     inner = {each for each in attributes.values() if isinstance(each, Optimizer)}
     if len(inner) != 1:
@@ -44,9 +44,12 @@ def _unwrapped(given: Any) -> Optimizer:
     return _unwrapped(inner.pop())
 
 
-def _has_optimizers(value: Any) -> bool:
-    items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
-    return any(isinstance(each, Optimizer) for each in items)
+def inner_optimizers(wrapper: Optimizer) -> list[Optimizer]:
+    """Those that it keeps in a list or a dict."""
+    values = [list(each.values()) if isinstance(each, Mapping) else each for each in vars(wrapper).values()]
+    return [
+        each for value in values if isinstance(value, list | tuple) for each in value if isinstance(each, Optimizer)
+    ]
 
 
 def _with_hooks(wrapper: Any) -> Optimizer:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import SGD, Optimizer
 
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
@@ -23,8 +23,9 @@ from gossip.loop.sketches import sketch
 from gossip.loop.user_model import UserModel
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
 from gossip.rule import Rule
+from gossip.torch.adam import Moments, adams_among, moments_of
 from gossip.torch.device import TorchModel
-from gossip.torch.optimizers import OneOrMore, holders, listed, second_moment_bound
+from gossip.torch.optimizers import OneOrMore, holders, listed
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
 from gossip.torch.trained_values import TrainedValues
@@ -139,7 +140,7 @@ class _Parts:
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
         placed = zip(tensors.starts, tensors.all(), strict=True)
-        adams, norms = _adams(self.optimizers), _running_variances(spans)
+        adams, norms = adams_among(self.optimizers), _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
         samples = [_Sample.of(each) for each in rest]
         return UserModel(
@@ -215,22 +216,15 @@ def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) 
     return find
 
 
-def _adams(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
-    """Those whose second moments are averaged; none with amsgrad, which never forgets the largest."""
-    adams = [each for each in optimizers if isinstance(each, Adam | AdamW)]
-    is_plain = optimizers[0] in adams and not any(group["amsgrad"] for each in adams for group in each.param_groups)
-    return adams if is_plain else []
-
-
 def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Tensors:
-    held = holders(adams)
+    held: dict[torch.Tensor, Moments] = {}
     spare: dict[int, torch.Tensor] = {}  # for parameters that no Adam holds, or that have had no gradient yet
 
     def find() -> list[torch.Tensor]:
         nonlocal held
-        found, held = [], holders(adams)
+        found, held = [], moments_of(adams, with_quantized=True)
         for number, each in enumerate(trained):
-            squares = held[each][0].state.get(each, {}).get("exp_avg_sq") if each in held else None
+            squares = held[each].squares() if each in held else None
             if squares is not None:
                 spare.pop(number, None)
             elif number not in spare:
@@ -239,15 +233,16 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         return found
 
     def at_least(rows: Rows) -> torch.Tensor | None:
-        if rows.tensor in spare:
+        if rows.tensor in spare or not (moments := held[trained[rows.tensor]]).state:  # the user may have reset it
             return None
-        optimizer, group = held[trained[rows.tensor]]
-        state = optimizer.state.get(trained[rows.tensor])
-        if not state:  # the user has reset the optimizer during this copy
-            return None
-        return rows.of(state["exp_avg"]).float().square().mul_(second_moment_bound(group, state))
+        return rows.of(moments.means()).float().square().mul_(moments.bound())
 
-    return Tensors(find, least=at_least)
+    def store(number: int) -> None:
+        if number not in spare and (moments := held[trained[number]]).state and moments.is_quantized:
+            moments.quantize(tensors.all()[number])
+
+    tensors = Tensors(find, least=at_least, on_change=store)
+    return tensors
 
 
 def sampled(tensor: torch.Tensor) -> Vector:

@@ -28,6 +28,7 @@ from gossip.torch.parameters import user_model
 from gossip.torch.rendezvous import Rendezvous
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.swarm import Swarm, hook_steps
+from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
 PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks would take silence for a crash
@@ -217,3 +218,6 @@ class Ranks:
             # Copies follow on each rank: they may be sharded, or offloaded to where NCCL cannot send them from.
             with nullcontext() if self.is_first else self._values.copies.following(tensor):
                 distributed.broadcast(tensor.data, first, group=self._group)
+        if isinstance(squares := own.second_moments, Tensors):
+            for number in range(len(squares.all())):
+                squares.on_change(number)

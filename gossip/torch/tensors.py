@@ -61,13 +61,14 @@ class Tensors:
         apart: int = -1,
         least: Callable[[Rows], torch.Tensor | None] = lambda rows: None,
         copies: WeightCopies | None = None,
+        on_change: Callable[[int], None] = lambda number: None,
     ) -> None:
         """find: returns the tensors as they are now, always as many and of the same shapes. apart: the number of the
         first one that must not share a block with those before it, since a block is rounded by its largest number.
         least: for some rows, the values that a change must not take them below, asked before it; None for no limit.
-        copies: those that are to change along with the tensors.
+        copies: those that are to change along with the tensors. on_change: takes the number of one that was added to.
         """
-        self._least, self.copies = least, copies
+        self._least, self.copies, self.on_change = least, copies, on_change
         self._find = find
         self._tensors = find()
         self._in_flight: dict[int, _InFlight] = {}
@@ -173,6 +174,8 @@ class Tensors:
                     total.clamp_(min=least)
                 if total is not part:
                     part.copy_(total)
+        for rows in self._parts[piece]:
+            self.on_change(rows.tensor)
         return sums
 
     def _changing(self, piece: int) -> ExitStack:
