@@ -25,7 +25,8 @@ DISTANCE_MAX = 0.7
 MASTER_DISTANCE_MAX = 0.01  # master weights differ by rounding only
 VALUES_MIN = 32  # fewer values may be close by chance, and have to be as close as master weights
 DEPTH_MAX = 8  # of containers and wrapped optimizers
-GRADIENT_KEYS = ("momentum_buffer", "exp_avg", "exp_avg_sq")  # weight decay can make these resemble the weights
+# Never copies, though weight decay can make moments resemble the weights, and a number may equal a scalar parameter.
+IGNORED_KEYS = ("momentum_buffer", "exp_avg", "exp_avg_sq", "step", "lr", "initial_lr")
 
 Path = tuple[str, ...]  # the attributes and keys that lead to a tensor, without indices and parameters
 
@@ -177,7 +178,8 @@ def _tensors_in(
     seen.add(id(value))
     items: Iterable[tuple[Any, Any]] = ()
     if not depth or isinstance(value, Optimizer) or hasattr(type(value), "zero_grad"):
-        is_built_in = type(value).__module__.startswith("torch.optim.")  # none of these writes a copy back
+        # PyTorch's optimizers write no copy back, but a wrapper may keep one in their state.
+        is_built_in = not depth and type(value).__module__.startswith("torch.optim.")
         value, owner = {} if isinstance(value, nn.Module) else getattr(value, "__dict__", {}), None
         items = [("param_groups", value["param_groups"])] if is_built_in else value.items()
     elif isinstance(value, Mapping):
@@ -185,7 +187,7 @@ def _tensors_in(
     elif isinstance(value, list | tuple) and value and not isinstance(value[0], int | float | str):
         items = enumerate(value)
     for key, item in items:
-        if isinstance(key, str) and key in GRADIENT_KEYS:
+        if isinstance(key, str) and key in IGNORED_KEYS:
             continue
         inner, under = (*path, key) if isinstance(key, str) else path, key if isinstance(key, torch.Tensor) else owner
         if not isinstance(item, torch.Tensor):
