@@ -26,7 +26,7 @@ from gossip.loop.node import ANSWER_S, BackgroundNode, LoopOptions, OtherModelEr
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.trainer import LoopTrainer
-from gossip.loop.user_model import UserModel
+from gossip.loop.user_model import UserModel, without_outside
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
@@ -117,7 +117,8 @@ class LoopMember:
 
     def _check_frozen(self, names: tuple[str, ...]) -> None:
         """Raises OtherModelError unless the frozen parameters are the swarm's. names: the model's own description."""
-        if self._model.names != names and not self._model.frozen.matches_by_sketch(self._node.others):
+        is_same = self._model.names in (names, without_outside(names))
+        if not is_same and not self._model.frozen.matches_by_sketch(self._node.others):
             raise OtherModelError(names, self._model.names, self._frozen_difference())
 
     def _may_change_model(self, names: tuple[str, ...]) -> bool:

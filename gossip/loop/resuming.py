@@ -17,6 +17,7 @@ from gossip.identity.owner import load_owner_key
 from gossip.live.find_swarm import RUNS
 from gossip.live.node_folder import NodeOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.user_model import without_outside
 from gossip.net.security import load_keys
 from gossip.net.tickets import parse_ticket
 from gossip.observe import read_events
@@ -77,7 +78,8 @@ def _fits(folder: Path, experiment: Experiment, swarm_id: str, describes: Descri
     own = run.experiment()
     if not own.model.torch:  # a run of the built-in trainer
         return False
-    if (swarm_id or _unfrozen_in(run) != "0") and describes(own.model.torch):
+    lacks_outside = own.model.torch == without_outside(experiment.model.torch)
+    if (swarm_id or lacks_outside or _unfrozen_in(run) != "0") and describes(own.model.torch):
         experiment = replace(experiment, model=own.model)
     if swarm_id:
         return swarm.swarm_id == swarm_id and own.model.torch == experiment.model.torch

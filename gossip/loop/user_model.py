@@ -13,6 +13,13 @@ from gossip.loop.mirror import FlatTensors
 from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import ModelForm
 
+OUTSIDE = "the optimizer's own tensor "  # begins the name of a trained tensor that the user's model lacks
+
+
+def without_outside(names: Sequence[str]) -> tuple[str, ...]:
+    """A model's description as versions up to 0.5.0 have it. Their swarms do not exchange tensors outside the model."""
+    return tuple(name for name in names if OUTSIDE not in name)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserModel:

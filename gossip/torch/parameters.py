@@ -20,7 +20,7 @@ from gossip.loop.frozen_part import DIGEST, HASH_BYTES, SKETCH_BYTES, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
 from gossip.loop.sketches import sketch
-from gossip.loop.user_model import UserModel
+from gossip.loop.user_model import UserModel, without_outside
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
 from gossip.rule import Rule
 from gossip.torch.adam import Moments, adams_among, moments_of
@@ -100,8 +100,7 @@ class _Parts:
         """See `UserModel.remade`."""
         if names == self.names:
             return self.exchanged(unfrozen)
-        if (outside := self.trained & self.values.outside.keys()) and not any("(optimizer's" in each for each in names):
-            # Up to version 0.5.0 they stayed local, and they do in a swarm that was begun so.
+        if (outside := self.trained & self.values.outside.keys()) and names == without_outside(names):
             inside = {name: each for name, each in self.parameters.items() if name not in outside}
             parts = replace(self, parameters=inside, trained=self.trained - outside)
             digest = self.names[len(self.description()) :]

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from gossip.errors import SpecError
+from gossip.loop.user_model import OUTSIDE
 from gossip.torch.optimizers import holders, listed
 from gossip.torch.overwrites import FrozenChanges
 from gossip.torch.weight_copies import WeightCopies
@@ -32,7 +33,7 @@ class TrainedValues:
         if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
             raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
         self.copies, self.frozen = WeightCopies(model, optimizer), FrozenChanges(model.parameters())
-        self.outside = {f"(optimizer's parameter {number})": each for number, each in enumerate(self.outside_now())}
+        self.outside = {f"{OUTSIDE}{number}": each for number, each in enumerate(self.outside_now())}
 
     def outside_now(self) -> list[nn.Parameter]:
         """What `outside` would hold now."""
