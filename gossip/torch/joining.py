@@ -16,7 +16,8 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore, listed
-from gossip.torch.ranks import Ranks, process_group_of
+from gossip.torch.ranks import Ranks
+from gossip.torch.rendezvous import process_group_of
 from gossip.torch.swarm import CountedByCaller, Swarm
 from gossip.torch.trained_values import TrainedValues
 

@@ -6,7 +6,6 @@ whatever a loop may ask its swarm for. So all of them end their loops after the 
 
 from __future__ import annotations
 
-import gc
 import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence, Sized
@@ -16,7 +15,6 @@ from typing import Any
 
 import torch
 from torch import distributed, nn
-from torch.nn.parallel import DistributedDataParallel
 
 from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
@@ -37,20 +35,6 @@ JOINT_MEAN_S, JOINT_MEAN_AGAIN_S = 10.0, 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 SHARED = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
 RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
-
-
-def process_group_of(model: nn.Module) -> Any:
-    """The group of the DistributedDataParallel that trains some of this model, wherever that is; None without one."""
-    if not (distributed.is_available() and distributed.is_initialized()):
-        return None
-    kinds = [DistributedDataParallel]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    own = {each for each in model.parameters() if each.requires_grad}
-    for each in (*model.modules(), *gc.get_referrers(*kinds)):  # a module does not know what wraps it
-        if type(each) in kinds and hasattr(each, "reducer") and not own.isdisjoint(each.parameters()):
-            return each.process_group
-    return None
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:

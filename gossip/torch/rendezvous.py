@@ -1,4 +1,4 @@
-"""Finds out whether all ranks have made a call, without a collective operation.
+"""Finds the ranks that train a model, and whether all of them have made a call, without a collective operation.
 
 A collective that only some ranks enter hangs, or is paired with another one. So ranks count themselves in the key-value
 store of torch.distributed first.
@@ -6,17 +6,33 @@ store of torch.distributed first.
 
 from __future__ import annotations
 
+import gc
 import time
 import warnings
 from collections import Counter
 from typing import Any
 
-from torch import distributed
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
 
 WARN_AFTER_S = 20.0
 POLL_S = 0.005
 
 _joins: Counter[tuple[int, ...]] = Counter()  # of this process, by the ranks of their group
+
+
+def process_group_of(model: nn.Module) -> Any:
+    """The ranks that train this model, wherever their DistributedDataParallel is; None unless there are several."""
+    if not (distributed.is_available() and distributed.is_initialized()):
+        return None
+    kinds = [DistributedDataParallel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    own = {each for each in model.parameters() if each.requires_grad}
+    for each in (*model.modules(), *gc.get_referrers(*kinds)):  # a module does not know what wraps it
+        if type(each) in kinds and hasattr(each, "reducer") and not own.isdisjoint(each.parameters()):
+            return each.process_group if distributed.get_world_size(each.process_group) > 1 else None
+    return None
 
 
 class Rendezvous:

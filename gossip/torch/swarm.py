@@ -26,6 +26,7 @@ from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, tha
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
 from gossip.torch.privacy import Privacy
+from gossip.torch.rendezvous import process_group_of
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
@@ -115,7 +116,8 @@ class Swarm(LoopMember):
         # Donors would learn of a private loss by which of them are trusted.
         judge = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
         own = user_model(model, optimizers, judge, shared_buffers, options.rule, self._values)
-        self._guard, self._local = DownloadGuard(model.parameters()), 0
+        self._guard, self._has_stepped = DownloadGuard(model.parameters()), False
+        self._local = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
@@ -159,6 +161,9 @@ class Swarm(LoopMember):
         Raises:
             GossipError: If the model holds invalid numbers, or the loop has undone a newcomer's download.
         """
+        if not self._has_stepped and process_group_of(self.model) is not None:
+            raise SpecError("DistributedDataParallel has wrapped this model after join; wrap it first, on all ranks")
+        self._has_stepped = True
         self._guard.on_step()
         super().step()
 
