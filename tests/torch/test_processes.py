@@ -1,0 +1,60 @@
+"""A member's other processes: its ranks, and the workers of its DataLoader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from tests.torch.fork_server import ForkServer  # noqa: E402
+from tests.torch.small_loop import X, join, network  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+
+
+def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:
+    loader = torch.utils.data.DataLoader(X, 8, num_workers=1, persistent_workers=True)
+    with join(network(), tmp_path / "a") as first:
+        port = first.saved().port
+        list(loader)
+    with join(network(), tmp_path / "a") as again:
+        assert (again.key, again.saved().port) == (first.key, port)
+        assert len(list(loader)) == 2
+
+
+RANK = """
+import datetime, json, sys, torch, warnings, gossip.torch as gossip
+from gossip.torch import ranks, rendezvous
+rank, store = int(sys.argv[1]), torch.distributed.FileStore("store", 2)
+timeout = datetime.timedelta(seconds=60)
+torch.distributed.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=timeout)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+forms = torch.compile(model, backend="eager"), torch.nn.ModuleList([model]), model.module
+assert all(rendezvous.process_group_of(each) is not None for each in forms)
+assert rendezvous.process_group_of(torch.nn.Linear(2, 1)) is None
+ranks.JOINT_MEAN_S = 0.1
+with gossip.join(forms[0], optimizer, steps=1000, listen="tcp://127.0.0.1:0") as swarm:
+    for step in range(4):
+        model(torch.rand(4, 2)).sum().backward()
+        optimizer.step()
+        if step == 1 and rank == 0:
+            with swarm.mean():
+                pass
+    swarm.wait_for_end()
+    if rank == 0:
+        rendezvous.WARN_AFTER_S = 0.1
+        warnings.showwarning = lambda message, *_: store.set("warning", str(message))
+    else:
+        store.wait(["warning"])
+print(json.dumps([swarm.key.hex(), model.module.weight.tolist(), store.get("warning").decode()]), flush=True)
+"""
+
+
+def test_ranks_are_one_member_and_never_wait_silently(forks: ForkServer, tmp_path: Path) -> None:
+    """Their model is compiled, only the first takes a mean, and the second is late for the end of the block."""
+    ranks = [forks.start(RANK, tmp_path, rank) for rank in "01"]
+    first, second = (each.read_json() for each in ranks)
+    assert first == second and "all ranks must get there" in first[2]

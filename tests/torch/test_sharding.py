@@ -1,0 +1,39 @@
+"""Dividing a trainer's data keeps what its sampler's order means."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.torch.sampler import SwarmSampler  # noqa: E402
+from gossip.torch.sharding import shard_loader  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+
+
+def batches_of(order: list[int], member: int, members: int) -> list[list[int]]:
+    keys = [bytes([number]) * 32 for number in range(members)]
+    loader = torch.utils.data.DataLoader(range(max(order) + 1), 4, sampler=order)
+    shard_loader(loader, lambda data: SwarmSampler(data, lambda: keys[member], lambda: keys))
+    return [batch.tolist() for batch in loader]
+
+
+@pytest.mark.parametrize("prompts", [2, 4])
+def test_repeated_batches_stay_together(prompts: int) -> None:
+    """Each prompt comes twice, and each group of prompts three times. With two ranks, a group fills two batches."""
+    groups = [[first + n // 2 for n in range(2 * prompts)] * 3 for first in range(0, 120, prompts)]
+    order = np.ravel(groups).tolist()
+    one, other = (np.reshape(batches_of(order, member, 2), np.shape(groups)) for member in range(2))
+    assert all(group in groups for group in one.tolist() + other.tolist())
+    assert sorted([*np.unique(one), *np.unique(other)]) == list(range(120))
+
+
+def test_short_last_batch_shifts_no_other() -> None:
+    batches = batches_of(list(range(102)), 0, 2)
+    assert len(batches) == 26 and batches[-1] == [100, 101] and all(batch[0] % 4 == 0 for batch in batches)
+
+
+def test_order_is_unchanged_alone() -> None:
+    assert batches_of([5, 5, 1, 3, 3, 0], 0, 1) == [[5, 5, 1, 3], [3, 0]]

@@ -1,0 +1,231 @@
+"""All that a loop trains is exchanged, and no optimizer undoes an exchange."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+import gossip.torch as swarms  # noqa: E402
+from gossip.errors import SpecError  # noqa: E402
+from gossip.loop import limits  # noqa: E402
+from gossip.loop.mirror import Mirror  # noqa: E402
+from gossip.rule import Rule  # noqa: E402
+from gossip.torch import adam  # noqa: E402
+from gossip.torch.parameters import user_model  # noqa: E402
+from gossip.torch.trained_values import TrainedValues  # noqa: E402
+from tests.torch.small_loop import distance, join, network, step, step_until  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+nn, optim = torch.nn, torch.optim
+
+
+class Interpolating(optim.Optimizer):
+    """Steps a second iterate, which it makes in its first step, and moves the weights towards that."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, {"lr": 0.001})
+
+    def step(self) -> None:
+        for each in self.param_groups[0]["params"]:
+            state = self.state[each]
+            state["iterate"] = state.get("iterate", each.data) - 0.001 * each.grad
+            each.data.lerp_(state["iterate"], 0.5)
+
+
+class Offloading(optim.Optimizer):
+    """Has one optimizer for each master weight, no hooks, and no weights in its state_dict."""
+
+    def __init__(self, parameters: Any) -> None:
+        self.masters = {each: each.detach().clone() for each in parameters}
+        self.parts = [optim.Adam([each]) for each in self.masters.values()]
+
+    param_groups = property(lambda self: [each.param_groups[0] for each in self.parts])
+
+    def step(self) -> None:
+        for (each, master), part in zip(self.masters.items(), self.parts, strict=True):
+            master.grad = each.grad
+            part.step()
+            each.data.copy_(master)
+
+    def state_dict(self) -> Any:
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        pass
+
+
+class Anchoring:
+    """Wraps an optimizer, and pulls the weights towards a list of earlier ones."""
+
+    def __init__(self, parameters: Any) -> None:
+        self.optimizer = optim.SGD(parameters, 0.001)
+        self.anchors = [each.detach().clone() for each in self.optimizer.param_groups[0]["params"]]
+
+    def step(self) -> None:
+        self.optimizer.step()
+        for each, anchor in zip(self.optimizer.param_groups[0]["params"], self.anchors, strict=True):
+            each.data.lerp_(anchor, 0.5)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("kind", [Interpolating, Offloading, Anchoring])
+def test_exchange_survives_an_optimizers_copy(monkeypatch: pytest.MonkeyPatch, kind: Any, is_streamed: bool) -> None:
+    monkeypatch.setattr(limits, "STREAMED_ABOVE", 0)
+    optimizer = kind((model := network()).parameters())
+    own = user_model(model, optimizer, rule=Rule() if is_streamed else None)
+    step(model, optimizer)
+    if is_streamed:
+        own.device.check()
+        own.device.add(np.arange(4, dtype=np.int32), np.ones((4, 256), np.float32))
+    else:
+        mirror = Mirror(own.tensors, 1024)
+        mirror.copy += 1
+        mirror.sync()
+    step(model, optimizer, 3)
+    for now, before in zip(model.parameters(), network().parameters(), strict=True):
+        assert (now - before).mean().item() == pytest.approx(1, abs=0.4)
+
+
+@pytest.mark.parametrize("base", ["SGD", "AdamW", "NAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop"])
+@pytest.mark.parametrize("steps", [1, 20])
+def test_ordinary_state_is_not_taken_for_a_copy(base: str, steps: int) -> None:
+    optimizer = type("Own", (getattr(optim, base),), {})((model := network()).parameters())
+    step(model, optimizer, steps)
+    assert not TrainedValues(model, optimizer).copies
+
+
+def test_master_weights_get_the_download_and_the_checkpoint(tmp_path: Path) -> None:
+    optimizer = Offloading((model := network(2)).parameters())
+    with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as late:
+        step(model, optimizer, 3)
+        assert distance(model, network()) < 0.1 and late.saved().steps == 3
+        swarms.save(tmp_path / "run.pt", late)
+    optimizer = Offloading((model := network(3)).parameters())
+    swarms.load(tmp_path / "run.pt", model, optimizer)
+    step(model, optimizer)
+    assert distance(model, network()) < 0.1
+
+
+def test_copies_end_equal_to_the_final_model(tmp_path: Path) -> None:
+    def finish(swarm: Any) -> None:
+        with swarm:
+            step_until(lambda: swarm.is_over, swarm)
+
+    optimizer = Interpolating((model := network()).parameters())
+    first = join(model, tmp_path / "a", optimizer=optimizer, steps=100)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(finish, [first, join(network(), tmp_path / "b", first.ticket)]))
+    assert all(torch.equal(each, optimizer.state[each]["iterate"]) for each in model.parameters())
+
+
+def test_newcomer_that_restores_its_old_weights_is_stopped(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "a") as first:
+        late = join(network(2), tmp_path / "b", first.ticket)
+        with pytest.raises(SpecError, match="from before join"), late:
+            late.model.load_state_dict(network(2).state_dict())
+            step(late.model, late.optimizer)
+        first.catch_up(1.0)
+        assert distance(first.model, network()) < 0.05
+
+
+def test_newcomer_that_clips_its_weights_is_not_stopped(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "a") as first, join(network(2), tmp_path / "b", first.ticket) as late:
+        for _ in range(15):
+            step(late.model, late.optimizer)
+            for each in late.model.parameters():
+                each.data.clamp_(-0.01, 0.01)
+        assert late.saved().steps == 15
+
+
+def test_parameters_outside_the_model_are_exchanged_and_saved(tmp_path: Path) -> None:
+    a, b, c = map(network, (1, 2, 3))
+    with (
+        join(a[1:], tmp_path / "a", optimizer=optim.Adam(a.parameters())) as first,
+        join(b[1:], tmp_path / "b", first.ticket, optim.Adam(b.parameters())),
+    ):
+        assert distance(a, b) < 0.05
+        swarms.save(tmp_path / "run.pt", first)
+    swarms.load(tmp_path / "run.pt", c[1:], optim.Adam(c.parameters()))
+    assert distance(a, c) < 0.05
+
+
+def test_swarm_without_outside_parameters_admits_a_member_with_a_warning(tmp_path: Path) -> None:
+    """Earlier versions began such swarms."""
+    optimizer = optim.Adam((model := network(2)).parameters())
+    with (
+        join(network()[1:], tmp_path / "a") as first,
+        pytest.warns(match="does not exchange 2 of the optimizer's tensors"),
+        join(model[1:], tmp_path / "b", first.ticket, optimizer),
+    ):
+        step(model, optimizer)
+
+
+def with_target() -> Any:
+    return nn.ModuleList([network(), network().requires_grad_(False)])
+
+
+def test_frozen_parameters_that_change_reach_latecomers(tmp_path: Path) -> None:
+    with join(model := with_target(), tmp_path / "a") as first:
+        model[1][0].weight.data.mul_(2)
+        step(model[0], first.optimizer)
+        with join(with_target(), tmp_path / "b", first.ticket) as late:
+            assert distance(late.model[1], model[1]) < 0.05
+
+
+def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_path: Path) -> None:
+    with join(model := with_target(), tmp_path / "a") as first:
+        model[1][0].weight.data.mul_(2)
+        swarms.save(tmp_path / "run.pt", first)
+    optimizer = optim.AdamW((model := with_target()).parameters())
+    with join(model, tmp_path / "a", swarms.load(tmp_path / "run.pt", model, optimizer), optimizer) as again:
+        assert again.key == first.key
+
+
+def test_casts_merges_and_ties_do_not_count_as_frozen_changes() -> None:
+    model = with_target()
+    model[1][3].weight.data = model[0][3].weight.data
+    frozen = TrainedValues(model, optimizer := optim.Adam(model.parameters())).frozen
+    step(model[0], optimizer)
+    model[1][0].bfloat16().weight.add_(0.01).sub_(0.01)
+    frozen.check()
+    assert not frozen.changed
+
+
+def test_load_accepts_keys_that_a_quantized_layer_only_saves(tmp_path: Path) -> None:
+    def quantized(scale: float) -> Any:
+        model = network()
+        model[0]._register_state_dict_hook(lambda _, state, *__: state.update({"0.weight.scale": torch.tensor(scale)}))
+        return model
+
+    with join(quantized(1.0), tmp_path / "a") as swarm:
+        swarms.save(tmp_path / "run.pt", swarm)
+    assert swarms.load(tmp_path / "run.pt", swarm.model, swarm.optimizer) is not None
+    with pytest.raises(SpecError, match=r"another 0\.weight\.scale"):
+        swarms.load(tmp_path / "run.pt", quantized(2.0), swarm.optimizer)
+
+
+@pytest.mark.parametrize(("name", "is_adam"), [("NAdam", True), ("RAdam", True), ("Adamax", False), ("RMSprop", False)])
+def test_adam_is_recognised_by_its_moments(name: str, is_adam: bool) -> None:
+    assert bool(adam.adams_among([getattr(optim, name)(network().parameters())])) == is_adam
+
+
+def test_quantized_second_moments_are_averaged() -> None:
+    """In the format of bitsandbytes: a code for each value, and a scale for each 256."""
+    optimizer = optim.Adam((model := nn.Linear(150, 2, bias=False)).parameters())
+    codes, levels = torch.full((2, 150), 255, dtype=torch.uint8), torch.linspace(0, 1, 256)
+    optimizer.state[model.weight] = {
+        "step": 9, "exp_avg": codes * 0, "qmap1": levels, "absmax1": torch.ones(2),
+        "exp_avg_sq": codes, "qmap2": levels, "absmax2": torch.tensor([1.0, 2.0]),
+    }  # fmt: skip
+    mirror = Mirror(user_model(model, optimizer).second_moments, 512)
+    mirror.copy[0] *= 5
+    mirror.sync()
+    found = adam.moments_of([optimizer], with_quantized=True)[model.weight].squares().view(-1)
+    assert found[[0, 1, 299]].tolist() == pytest.approx([5, 1, 2])
+    assert not adam.moments_of([optimizer], with_quantized=False)

@@ -1,0 +1,172 @@
+"""Members take part in the whole run: with little data, and after a restart from their own checkpoints."""
+
+from __future__ import annotations
+
+import copy
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from gossip.torch import hooks  # noqa: E402
+from tests.torch.small_loop import LISTEN, X, distance, join, network, step, step_until  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+nn, optim = torch.nn, torch.optim
+
+
+def checkpoint(swarm: Any) -> Any:
+    swarm._count_the_last_steps()
+    return copy.deepcopy((swarm.model.state_dict(), swarm.optimizer.state_dict()))
+
+
+def resumed(states: Any, folder: Path, ticket: str = "", **more: Any) -> Any:
+    optimizer = optim.AdamW((model := network(9)).parameters())
+    model.load_state_dict(states[0])
+    optimizer.load_state_dict(states[1])
+    return join(model, folder, ticket, optimizer, **more)
+
+
+def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "a", steps=100) as swarm:
+        step(swarm.model, swarm.optimizer, 40)
+        states, member = checkpoint(swarm), swarm.saved()
+    assert not any(key in str(states) for key in (member.node_key, member.owner_key, member.swarm.key))
+    for name, more, progress in ("a", {}, 0.4), ("b", {}, 0.4), ("c", {"fresh": True}, 0), ("d", {"steps": 200}, 0):
+        with resumed(states, tmp_path / name, **{"steps": 100} | more) as again:
+            assert again.progress == pytest.approx(progress, abs=0.02), name
+
+
+def test_newer_checkpoint_wins_when_its_member_returns_last(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "a", steps=20_000) as first:
+        with join(network(), tmp_path / "b", first.ticket) as other:
+            old = checkpoint(other)
+        for _ in range(12_000):
+            first.step()
+        new = network(5).state_dict(), checkpoint(first)[1]
+    with resumed(old, tmp_path / "b", first.ticket) as behind:
+        for _ in range(2_000):
+            behind.step()
+        behind._count_the_last_steps()
+        with resumed(new, tmp_path / "a", steps=20_000) as ahead:
+            behind.optimizer.param_groups[0]["lr"] = 0.0
+            step_until(lambda: behind.progress > 0.55 and distance(behind.model, ahead.model) < 0.2, behind)
+            ahead.catch_up(1.0)
+            assert distance(ahead.model, network(5)) < 0.2
+
+
+class Regression(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = network()
+
+    def forward(self, x: Any, labels: Any = None) -> Any:
+        return self.net(x) if labels is None else {"loss": (self.net(x) - labels).square().mean()}
+
+
+def hugging_face(folder: Path, place: Any, on_step: Any, resumes: bool = False, **more: Any) -> Any:
+    """Plans two epochs of four steps, with a linear schedule. on_step: takes the swarm and the relative rate."""
+    transformers = pytest.importorskip("transformers")
+    callback = hooks.trainer_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **place)
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_begin(self, *_: Any, optimizer: Any, **__: Any) -> None:
+            on_step(callback.swarm, optimizer.param_groups[0]["lr"] / 0.01)
+
+    arguments = transformers.TrainingArguments(
+        str(folder), num_train_epochs=2, per_device_train_batch_size=4, learning_rate=0.01, save_strategy="epoch",
+        report_to=[], use_cpu=True, disable_tqdm=True, **more,
+    )  # fmt: skip
+    data = [{"x": x, "labels": x[:1]} for x in X]
+    trainer = transformers.Trainer(Regression(), arguments, None, data, data, callbacks=[callback, Watch()])
+    try:
+        trainer.train(resume_from_checkpoint=resumes)
+    finally:
+        callback._leave(KeyboardInterrupt)
+    return trainer.model.net
+
+
+def with_lightning(folder: Path, place: Any, on_step: Any, resumes: bool = False, **more: Any) -> Any:
+    """As `hugging_face`."""
+    lightning = pytest.importorskip("lightning")
+    callback = hooks.lightning_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **place)
+
+    class Module(Regression, lightning.LightningModule):
+        def training_step(self, x: Any) -> Any:
+            on_step(callback.swarm, self.optimizers().param_groups[0]["lr"] / 0.01)
+            return self(x, x[:, :1])
+
+        def configure_optimizers(self) -> Any:
+            schedule = optim.lr_scheduler.LinearLR(optimizer := optim.AdamW(self.parameters(), 0.01), 1, 0, 8)
+            return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+    trainer = lightning.Trainer(
+        accelerator="cpu", max_epochs=2, callbacks=[callback], logger=False, default_root_dir=folder,
+        enable_progress_bar=False, enable_model_summary=False, **more,
+    )  # fmt: skip
+    saved = next(folder.rglob("*.ckpt")) if resumes else None
+    trainer.fit(module := Module(), torch.utils.data.DataLoader(X, 4, shuffle=True), ckpt_path=saved)
+    assert trainer.max_epochs == 2
+    return module.net
+
+
+@pytest.mark.parametrize("train", [hugging_face, with_lightning])
+def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: Path, train: Any) -> None:
+    rates = []
+
+    def on_step(swarm: Any, rate: float) -> None:
+        swarm._count_the_last_steps()
+        rates.append(rate)
+        if len(rates) == 25:
+            raise OSError("power cut")
+
+    with pytest.raises(OSError, match="power cut"):
+        train(tmp_path, {"steps": 40}, on_step)
+    train(tmp_path, {"steps": 40}, on_step, resumes=True)
+    assert rates == pytest.approx([1 - number / 40 for number in (*range(25), *range(24, 40))], abs=0.2)
+
+
+def beside_a_plain_loop(folder: Path, train: Any, **more: Any) -> float:
+    """The distance between both final models. The loop makes most of its steps after the trainer's eighth."""
+    other, rates, may_finish = join(Regression(), folder / "other", steps=100), [], threading.Event()
+    other.optimizer.param_groups[0]["lr"] = 0.03
+    step(other.model, other.optimizer)
+    other._count_the_last_steps()
+
+    def on_step(swarm: Any, rate: float) -> None:
+        rates.append(rate)
+        if len(rates) == 8:
+            may_finish.set()
+
+    def finish() -> None:
+        with other:
+            may_finish.wait(60)
+            step_until(lambda: other.is_over, other)
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(finish)
+        model = train(folder, {"ticket": other.ticket}, on_step, **more)
+        done.result()
+    assert len(rates) == 8
+    return distance(model, other.model.net)
+
+
+@pytest.mark.parametrize("train", [hugging_face, with_lightning])
+def test_trainer_waits_for_the_final_model_after_max_steps(tmp_path: Path, train: Any) -> None:
+    assert beside_a_plain_loop(tmp_path, train, max_steps=8) < 0.02
+
+
+def test_best_checkpoint_on_own_data_does_not_replace_the_final_model(tmp_path: Path) -> None:
+    best = {"eval_strategy": "epoch", "load_best_model_at_end": True, "greater_is_better": True}
+    with pytest.warns(match="load_best_model_at_end is skipped"):
+        assert beside_a_plain_loop(tmp_path, hugging_face, max_steps=8, **best) < 0.02
+
+
+def test_loop_that_leaves_early_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with join(network(), tmp_path / "a") as first, join(network(), tmp_path / "b", first.ticket):
+        pass
+    assert "without the final model" in capsys.readouterr().err
