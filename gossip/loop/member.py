@@ -42,6 +42,7 @@ ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a
 OTHER_LAYOUT_S = 60.0  # until the user is warned that a member does not exchange the parameters that were unfrozen
 CUT_OFF_S = 60.0  # that a member without steps left waits for a lost link to come back
 IDLE_S = 600.0  # that it waits while nobody makes a step: the others may be evaluating
+FIRST_STEP_S = 5.0  # that it waits for members without any step: news of their first ones takes a moment
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
@@ -448,11 +449,11 @@ class LoopMember:
     def _until_the_end(self, is_patient: bool = False) -> Waits[None]:
         """Answer exchanges without steps. is_patient: also while the other members make none."""
         self._count_the_last_steps()
-        has_others = not self._sync.is_alone if is_patient else any(each.step for each in self._node.others)
-        if self._node.is_over or not (has_others or self._node.cut_off_from):
+        if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
             return
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
         linked_at, progress = time.perf_counter(), Progress(lambda _: None, math.inf if is_patient else IDLE_S)
+        first_step_by = math.inf if is_patient else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
         while not self._node.has_ended.wait(0.1) and not self._node.is_over and progress.goes_on(self.progress, ""):
             self._sync.sync_now()
             self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
@@ -461,6 +462,10 @@ class LoopMember:
                 linked_at = time.perf_counter()
             elif not (self._node.cut_off_from or self._node.others) or time.perf_counter() > linked_at + CUT_OFF_S:
                 self._node.notify("no other member is left, so this one leaves before the end of the run")
+                break
+            if self._node.cut_off_from or any(each.step for each in self._node.others):
+                first_step_by = math.inf
+            elif time.perf_counter() > first_step_by:
                 break
             yield 0.0
         if not (is_patient or self._node.is_over):

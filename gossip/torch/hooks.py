@@ -104,6 +104,7 @@ def trainer_callback(
 
         def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
             holds_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
+            is_final = self.swarm is None and str(state.best_model_checkpoint).endswith(f"-{state.global_step}")
             if holds_best:
                 self._membership.forget_own()
             self._leave(KeyboardInterrupt if holds_best else None)
@@ -114,7 +115,7 @@ def trainer_callback(
                     f"swarm's final one. This member's best checkpoint is {state.best_model_checkpoint}",
                     stacklevel=2,
                 )
-            elif holds_best and self._had_peers and not state.best_model_checkpoint.endswith(f"-{state.global_step}"):
+            elif holds_best and self._had_peers and not is_final:
                 warnings.warn(
                     f"load_best_model_at_end has loaded {state.best_model_checkpoint}, so this member does not hold "
                     "the swarm's final model; turn it off to end with the same model as the others",
